@@ -195,6 +195,68 @@ def test_revived_record_waits_from_its_revival(store):
         assert codes(store) == {"mailer": ["behind"]}
 
 
+def minutes_waited(store):
+    [reader] = store.stats()["readers"]
+    return round(reader["waiting_seconds"] / 60)
+
+
+@pytest.mark.embedded
+@pytest.mark.parametrize(
+    ("delays_in_minutes", "expected_minutes"),
+    [([], 0), ([None, None], 60), ([55], 5), ([30], 30), ([90], 0), ([90, None], 60)],
+)
+@pytest.mark.parametrize("is_fetched_early", [False, True])
+def test_parked_record_waits_from_when_it_is_due(store, is_fetched_early, delays_in_minutes, expected_minutes):
+    with backdated(60):
+        topic = store.create_topic("t")
+        for minutes in [None, *delays_in_minutes]:
+            topic.push(ROW, key="k", delay=minutes and minutes * 60)
+    with store.channel("t", "billing", create=True, ordered=True, ack_timeout=7200) as channel:
+        with backdated(60 if is_fetched_early else 0):
+            assert len(channel.receive(10)) == 1
+        assert channel.receive(10) == []
+        assert minutes_waited(store) == expected_minutes
+        assert by_name(store, "state") == {"billing": "behind" if expected_minutes > 10 else "ok"}
+
+
+@pytest.mark.embedded
+@pytest.mark.parametrize(("max_attempts", "expected_minutes"), [(5, 0), (None, 25)])
+def test_records_behind_a_retry_wait_only_if_retries_may_never_end(store, max_attempts, expected_minutes):
+    with backdated(25):
+        store.create_topic("t").push_many([ROW] * 3, keys=["k"] * 3)
+    with store.channel("t", "billing", create=True, ordered=True, max_attempts=max_attempts) as channel:
+        [delivery] = channel.receive(10)
+        delivery.requeue()
+        [retry] = channel.receive(10)
+        assert minutes_waited(store) == expected_minutes
+        retry.requeue(delay=3600)
+        assert minutes_waited(store) == expected_minutes
+
+
+@pytest.mark.embedded
+def test_retry_does_not_hide_the_records_behind_another_key(store):
+    with backdated(25):
+        store.create_topic("t").push_many([ROW] * 4, keys=["a", "a", "b", "b"])
+    with store.channel("t", "billing", create=True, ordered=True) as channel:
+        first_of_a, _ = channel.receive(10)
+        first_of_a.requeue(delay=3600)
+        assert minutes_waited(store) == 25
+
+
+@pytest.mark.embedded
+def test_parked_revived_record_waits_from_its_revival(store):
+    with backdated(25):
+        store.create_topic("t").push_many([ROW] * 2, keys=["k"] * 2)
+    with store.channel("t", "billing", create=True, ordered=True, ack_timeout=7200) as channel:
+        channel.reject_many(channel.receive())
+        channel.reject_many(channel.receive())
+        channel.revive()
+        assert len(channel.receive(10)) == 1
+        assert minutes_waited(store) == 0
+        with backdated(-11):
+            assert minutes_waited(store) == 11
+
+
 def test_refused_deployment_is_a_problem_while_records_wait(store):
     topic = store.create_topic("t")
     commit_query(store, "job", [offsets_in(topic, 0)], ["out"], query_id="old")

@@ -60,3 +60,28 @@ def test_delays_and_dead_letters_cost_the_same_for_more_channels(shared, monkeyp
         readers = store.stats()["readers"]
     assert [(reader["lag"], reader["waiting_seconds"]) for reader in readers] == [(100, 0)] * 6
     assert many.round_trips <= few.round_trips + 1
+
+
+def test_parked_records_cost_the_same_for_more_channels(shared, monkeypatch):
+    monkeypatch.setattr("jjq.engine.jobs.channel_waiting._SHORT_WAIT_S", 0)
+    store = shared.open()
+    channels = []
+
+    def add_channel(number):
+        topic = store.create_topic(f"t{number}", partitions=4)
+        topic.push_many([b"x"] * 40, keys=[str(key % 8) for key in range(40)])
+        channels.append(store.channel(topic.name, "channel", create=True, ordered=True, ack_timeout=3600))
+        deliveries = channels[-1].receive(100)
+        if number % 2:
+            channels[-1].requeue_many(deliveries, delay=3600)
+
+    add_channel(0)
+    with counting() as few:
+        store.stats()
+    for number in range(1, 4):
+        add_channel(number)
+    with counting() as many:
+        readers = store.stats()["readers"]
+    assert [reader["lag"] for reader in readers] == [32] * 4
+    assert [reader["waiting_seconds"] > 0 for reader in readers] == [True, False, True, False]
+    assert many.round_trips <= few.round_trips + 1

@@ -26,6 +26,24 @@ l.due_at, l.key_hash, l.reason
 FROM channels c JOIN topics t ON t.id = c.topic_id JOIN channel_leases l ON l.channel_id = c.id
 WHERE l.channel_id IN (SELECT id FROM channels) AND l.due_at = 0 AND COALESCE(l.reason, '') <> 'revived'
 
+-- name: parked_offsets
+-- The first parked record of each partition, by the reason that it had before. A key is left out while its record is
+-- being retried, unless the retries may never end.
+SELECT t.name, c.name, f.partition, f.start_offset, f.is_deferred, f.is_revived, m.value
+FROM (
+SELECT l.channel_id, l.partition, MIN(l.start_offset) AS start_offset,
+CASE WHEN l.reason = 'deferred' THEN 1 ELSE 0 END AS is_deferred,
+CASE WHEN l.reason = 'revived' THEN 1 ELSE 0 END AS is_revived
+FROM channel_leases l LEFT JOIN (
+SELECT DISTINCT channel_id, key_hash FROM channel_leases
+WHERE channel_id IN (SELECT id FROM channels WHERE ordered = 1 AND max_attempts IS NOT NULL) AND due_at < :never
+AND attempts > CASE WHEN consumer_id IS NULL THEN 0 ELSE 1 END
+) retried ON retried.channel_id = l.channel_id AND retried.key_hash = l.key_hash
+WHERE l.channel_id IN (SELECT id FROM channels WHERE ordered = 1) AND l.due_at = :never AND retried.channel_id IS NULL
+GROUP BY l.channel_id, l.partition, is_deferred, is_revived
+) f JOIN channels c ON c.id = f.channel_id JOIN topics t ON t.id = c.topic_id
+LEFT JOIN meta m ON m.key = 'last revival ' || c.id
+
 -- name: failed_writers
 SELECT w.id FROM writers w JOIN meta m ON m.key = 'failure ' || w.id WHERE w.query_id = :query_id OR w.id = :writer
 

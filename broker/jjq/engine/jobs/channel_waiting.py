@@ -1,7 +1,8 @@
 """Measures how long a channel's work has waited. A delayed record waits from when it is due.
 
-The catalog has the due times of the records that a consumer has fetched. Those of other records are only in their headers,
-which are read if the oldest record has waited for a minute. The number of round trips does not depend on the channels.
+The catalog has the due times of the records that a consumer has fetched, unless they were returned or are parked behind
+their key. Those of other records are only in their headers, which are read if the oldest record has waited for a minute.
+The number of round trips does not depend on the channels.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from typing import Any, NamedTuple
 
 import pyarrow as pa
 
-from jjq.catalog.leases import parse_lease
+from jjq.catalog.leases import NEVER, parse_lease
 from jjq.columns.deferral import deferred_rows
 from jjq.engine.jobs.topic_listing import TopicListing
 from jjq.engine.jobs.waiting import UNREADABLE, ReaderBacklog, oldest_partitions, waiting_seconds
@@ -33,15 +34,18 @@ class _ChannelWork:
     waiting_s: float = 0.0
     fetch_offsets: dict[int, int] = field(default_factory=dict)
     returned_offsets: dict[int, int] = field(default_factory=dict)  # of the first record that a consumer gave back
+    parked_offsets: dict[int, int] = field(default_factory=dict)  # of the first record that waits for its key
+    parked_deferred_offsets: dict[int, int] = field(default_factory=dict)  # likewise, among those that were deferred
 
 
 @dataclass
 class _UndatedWork:
-    """A channel's unfetched records, or its returned ones. The catalog does not say when they became due."""
+    """A channel's unfetched, returned or parked records. The catalog does not say when they became due."""
 
     channel: _ChannelWork
     backlog: ReaderBacklog
-    is_unfetched: bool
+    is_unfetched: bool = False
+    is_deferred: bool = False  # its records are known to have a delay, so they never count from their arrival
     waiting_s: float = 0.0
 
 
@@ -68,6 +72,7 @@ def channel_waiting_seconds(
             unmeasured_work[channel["topic"], channel["name"]] = work
     if unmeasured_work:
         _load_leases(context, unmeasured_work)
+        _load_parked(context, unmeasured_work)
         _measure_undated(context, unmeasured_work.values())
     return [work.waiting_s for work in all_work]
 
@@ -91,8 +96,24 @@ def _load_leases(context: Context, work_by_channel: Mapping[tuple[str, str], _Ch
             work.returned_offsets[lease.partition] = min(offset, work.returned_offsets.get(lease.partition, offset))
 
 
+def _load_parked(context: Context, work_by_channel: Mapping[tuple[str, str], _ChannelWork]) -> None:
+    """Sets the offsets of each ordered channel's first parked records, and the waiting time of the revived ones."""
+    now = context.now_us()
+    rows = context.catalog.driver.rows("parked_offsets", never=NEVER)
+    for topic, name, partition, offset, is_deferred, is_revived, revived_at in rows:
+        work = work_by_channel.get((topic, name))
+        if work is None:
+            continue
+        if is_revived:
+            work.waiting_s = max(work.waiting_s, (now - int(revived_at or now)) / 1_000_000)
+        elif is_deferred:
+            work.parked_deferred_offsets[partition] = offset
+        else:
+            work.parked_offsets[partition] = offset
+
+
 def _measure_undated(context: Context, channels: Collection[_ChannelWork]) -> None:
-    """Raises each channel's waiting time to that of its unfetched and returned records."""
+    """Raises each channel's waiting time to that of its unfetched, returned and parked records."""
     tables = TopicListing(context)
     tables.load_offsets({channel.topic for channel in channels if tables.find_by_name(channel.topic)})
     undated_work = []
@@ -101,14 +122,18 @@ def _measure_undated(context: Context, channels: Collection[_ChannelWork]) -> No
         if row is not None:
             fetch_offsets = dict.fromkeys(range(row.partitions), 0) | channel.fetch_offsets
             undated_work.append(_UndatedWork(channel, _backlog_at(tables, row, fetch_offsets), is_unfetched=True))
-            returned_backlog = _backlog_at(tables, row, channel.returned_offsets)
-            undated_work.append(_UndatedWork(channel, returned_backlog, is_unfetched=False))
+            undated_work.append(_UndatedWork(channel, _backlog_at(tables, row, channel.returned_offsets)))
+            undated_work.append(_UndatedWork(channel, _backlog_at(tables, row, channel.parked_offsets)))
+            deferred_backlog = _backlog_at(tables, row, channel.parked_deferred_offsets)
+            undated_work.append(_UndatedWork(channel, deferred_backlog, is_deferred=True))
 
     arrival_ages = waiting_seconds(context, [work.backlog for work in undated_work])
     for work, age_s in zip(undated_work, arrival_ages, strict=True):
         work.waiting_s = age_s
     old_work = [work for work in undated_work if work.waiting_s >= _SHORT_WAIT_S]
-    _subtract_delays(context, tables, _select_delayed(context, old_work))
+    delayed_work = [work for work in old_work if work.is_deferred]
+    delayed_work += _select_delayed(context, [work for work in old_work if not work.is_deferred])
+    _subtract_delays(context, tables, delayed_work)
     for work in undated_work:
         work.channel.waiting_s = max(work.channel.waiting_s, work.waiting_s)
 
@@ -143,7 +168,7 @@ def _subtract_delays(context: Context, tables: TopicListing, all_work: Sequence[
         for partition, offset in work.backlog.first_unread_offsets.items():
             due_times = next(scan_results)
             earliest_due_at = min([earliest_due_at, *due_times])
-            if work.is_unfetched or not due_times:
+            if work.is_unfetched or not (due_times or work.is_deferred):
                 remaining_offsets[partition] = offset + len(due_times)
         overdue_times.append((now - earliest_due_at) / 1_000_000)
         remaining_backlogs.append(_backlog_at(tables, work.backlog.topic, remaining_offsets))
@@ -153,7 +178,7 @@ def _subtract_delays(context: Context, tables: TopicListing, all_work: Sequence[
 
 
 def _plan_scans(tables: TopicListing, work: _UndatedWork) -> list[_HeaderScan]:
-    """Returns a scan for each partition. The records after a returned one may be finished, so they are left out."""
+    """Returns a scan for each partition. The records after a fetched one may be finished, so they are left out."""
     row, first_offsets = work.backlog
     max_records = max(1, _MAX_SCANNED_RECORDS // len(first_offsets)) if work.is_unfetched else 1
     end_offsets = tables.end_offsets(row)

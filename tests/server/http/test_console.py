@@ -249,7 +249,7 @@ def test_channel_controls_and_alerts(console: Console, store: jjq.Store) -> None
         console.open("topic/orders/consumers")
         console.expect_column("Lag", ["55", "0"], "[aria-label='Lag of workers']")
         console.expect_column("Process", [str(os.getpid())])
-        console.see("#alerts", "Dead letters in the last hour (1): orders/workers")
+        console.see("#alerts", "Readers that wrote dead letters in the last hour (1): orders/workers")
         console.press("Pause", "Requeue dead letters")
         console.expect("#alerts li", ["Paused (1): orders/workers"])
         assert (channel.paused, channel.counts().depth) == (True, 56)
@@ -534,6 +534,23 @@ def test_keyed_topic_is_created_read_as_a_table_and_changed(console: Console, st
     console.see("#table-note", "0 keys as of")
     console.press("Schema")
     console.expect_column("Nullable", ["no", "yes", "no"])
+
+
+def test_delete_and_link_are_visible_in_a_wide_topic(console: Console, store: jjq.Store) -> None:
+    names = [f"column_number_{number}" for number in range(20)]
+    users = store.create_topic("users", schema={"id": int, **dict.fromkeys(names, str)}, key="id")
+    users.push_many([{"id": 1, **dict.fromkeys(names, "some text")}, {"id": 2}])
+    users.delete(1)
+    store.create_topic("plain").push_many([None, None, "a"], keys=["k", None, "k"])
+    console.browser.resize(1400, 900)
+    console.open("topic/users")
+    console.expect_column("Change", ["Delete", "Upsert", "Upsert"])
+    console.expect_column("id", ["1", "2", "1"])
+    console.expect_column(names[0], ["", "null", "some text"])
+    cells = "[...document.querySelectorAll('#records button, #records .attention')]"
+    assert console.browser.run(f"return {cells}.map((cell) => cell.getBoundingClientRect().right < 400)") == [True] * 4
+    console.open("topic/plain")
+    console.expect_column("Value", ["a", "null", "Delete null"])
 
 
 def test_keyed_topics_are_marked_and_other_topics_are_filtered(console: Console, store: jjq.Store) -> None:

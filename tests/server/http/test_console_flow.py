@@ -51,7 +51,7 @@ def test_flow_joins_topics_and_an_operator_retires_a_stalled_job(front, browser)
     console.expect("#alerts li", [])
 
     console.open("topic/orders")
-    console.expect("#panel th:first-child", ["nint64"])
+    console.expect("#panel th:nth-child(-n+3)", ["Partition", "Offset", "nint64"])
 
 
 def test_problem_stands_out_among_200_topics_and_any_other_can_be_found(front, browser):

@@ -33,7 +33,7 @@ function jobAlert(title, jobs) {
 // Each name links to the reader's dead letters, if this token may see them.
 function deadLetterAlert(readers, topics) {
   const topicNames = new Set(topics.map((topic) => topic.name));
-  return listAlert("Dead letters in the last hour", readers, (reader) => {
+  return listAlert("Readers that wrote dead letters in the last hour", readers, (reader) => {
     const label = reader.kind === "channel" ? reader.id : reader.name;
     return topicNames.has(reader.dead_letter) ? topicLink(reader.dead_letter, "records", label) : label;
   });

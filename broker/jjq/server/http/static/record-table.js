@@ -8,6 +8,7 @@ import { openRecordDialog, recordTitle } from "./record-dialog.js";
 import { numberColumn, table, textColumn } from "./table.js";
 import { jsonText, marker, reveal } from "./visible-text.js";
 
+const DELETED = "_deleted";
 const PREVIEW_CHARACTERS = 300;
 const NUMERIC = /^(u?int|float|double|decimal|duration)/;
 
@@ -46,21 +47,45 @@ export const reasonColumn = {
   node: (record) => (isDeadLetter(record) ? element("div", {}, preview(...display(deadLetterReason(record))), requeueButton(record)) : ""),
 };
 
+// In a topic without a schema, a key's null value deletes it.
+function isDelete(topic, record) {
+  if (!topic.columns) return record.value === null && record.key !== null;
+  return Boolean(topic.config?.key) && record.value?.[DELETED] === true;
+}
+
+const deleteLabel = () => element("b", { class: "attention" }, "Delete");
+
+// A delete has only its key and perhaps a sequence. Its other columns stay blank, because they were not set to null.
+function valueColumn(topic, { name, type }) {
+  function cell(record) {
+    const value = record.value?.[name];
+    return value === null && isDelete(topic, record) ? "" : preview(...display(value, type));
+  }
+  return { title: name, subtitle: type, kind: NUMERIC.test(type) ? "value n" : "value", node: cell };
+}
+
+function valueColumns(topic) {
+  if (!topic.config?.key) return topic.columns.map((column) => valueColumn(topic, column));
+  const change = { title: "Change", node: (record) => (isDelete(topic, record) ? deleteLabel() : "Upsert") };
+  return [change, ...topic.columns.filter(({ name }) => name !== DELETED).map((column) => valueColumn(topic, column))];
+}
+
 export function recordTable(topic, extraColumns = [], firstColumns = []) {
-  const values = topic.columns?.map(({ name, type }) => ({
-    title: name,
-    subtitle: type,
-    kind: NUMERIC.test(type) ? "value n" : "value",
-    node: (record) => preview(...display(record.value?.[name], type)),
-  })) ?? [{ title: "Value", kind: "value raw", node: (record) => preview(...displayRaw(record)) }];
-  const metadata = [
+  const position = [
     numberColumn("Partition", (record) => String(record.partition)),
     { title: "Offset", kind: "n", node: (record) => offsetButton(record, !topic.columns) },
+  ];
+  const metadata = [
     textColumn("Time (UTC)", (record) => time(record.timestamp)),
     { title: "Key", node: (record) => preview(...displayKey(record.key)) },
   ];
-  // A topic's own columns come first. A plain value is wide, so it follows its position and key.
-  const leading = topic.columns ? [...values, ...metadata] : [...metadata, ...values];
+  const rawValue = {
+    title: "Value",
+    kind: "value raw",
+    node: (record) => (isDelete(topic, record) ? element("div", {}, deleteLabel(), marker(" null")) : preview(...displayRaw(record))),
+  };
+  // The offset opens the record, so it must be visible however wide the topic is. A plain value is wide, so it comes last.
+  const leading = topic.columns ? [...position, ...valueColumns(topic), ...metadata] : [...position, ...metadata, rawValue];
   return table({
     id: "records",
     label: "Records",

@@ -323,6 +323,10 @@ class Guard:
         stored_token = self.token(secret_hash)
         return Caller(ANYBODY if stored_token is None else stored_token.name, self, secret_hash)
 
+    def is_secret(self, text: str) -> bool:
+        """Return whether a text is the secret of one of the broker's tokens, even an expired one."""
+        return hash_secret(text) in (self._current_tokens() or ())
+
     def authenticate_signer(self, has_signed: Callable[[str], bool]) -> Caller:
         """Authenticate the token whose secret hash satisfies `has_signed`, or raise Unauthorized."""
         secret_hash = next(filter(has_signed, self._current_tokens() or ()), None)

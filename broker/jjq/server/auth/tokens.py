@@ -26,6 +26,7 @@ from jjq.system import files
 ACTIONS = ("read", "write", "admin")
 TOKEN_PREFIX = "jjq_"  # noqa: S105 - makes leaked tokens recognizable
 _SECRET_BYTES = 32
+SECRET_PATTERN = TOKEN_PREFIX + "[A-Za-z0-9_-]{43}"  # `_SECRET_BYTES` in base64
 _VERSION = 1
 
 

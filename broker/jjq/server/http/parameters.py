@@ -18,6 +18,7 @@ MAX_BYTES = query(
     "MiB. A larger record is returned alone.",
 )
 LAST_EVENT_ID = header("Last-Event-ID", "Resume after this event. Overrides `start`.")
+CONTENT_ENCODING = header("Content-Encoding", "`gzip` if the body is compressed. Limits apply after decompression.")
 TICKET = query("ticket", "Replaces the token, in a URL from POST /api/tickets.", max_length=100)
 
 

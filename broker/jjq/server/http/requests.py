@@ -5,9 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import gzip
+import io
 import ipaddress
 import socket
 import time
+import zlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, MutableMapping
 from typing import Any, TypeVar
 from urllib.parse import SplitResult, parse_qsl, urlsplit
@@ -17,16 +20,17 @@ from starlette.responses import Response
 
 from jjq.access.by_name import by_name
 from jjq.api.topic import Topic
-from jjq.base.checks import reject_duplicate_keys
+from jjq.base.checks import reject_duplicate_keys, short_repr
 from jjq.server.auth.guard import Caller
 from jjq.server.http import tickets
 from jjq.server.http.bodies import Body, check_body, parse_json
 from jjq.server.http.errors import RequestError
-from jjq.server.http.parameters import TICKET
+from jjq.server.http.parameters import CONTENT_ENCODING, TICKET
 from jjq.server.http.routing import JSON, Operation
 from jjq.server.http.state import HttpState
 from jjq.server.memory import CHECK_S, TOO_SLOW
 from jjq.server.operations.internals import DamageReports, describe_existing
+from jjq.server.operations.json_memory import parsing_bytes
 from jjq.server.operations.json_rows import encode_json
 from jjq.server.operations.limits import check_limit
 from jjq.server.operations.redaction import without_paths
@@ -41,6 +45,7 @@ SHARED_COOKIE = "jjq-token"  # releases up to 0.2.0 used this name for every sto
 _BODY_PAUSE_S = 30.0  # longest pause within a body
 _DOCUMENT_BYTES = 8 << 20  # for JSON other than records, which can grow thirtyfold when parsed
 _SMALL_BYTES = 64 << 10  # smaller bodies parse faster in the event loop than in a thread
+_GZIP_CHUNK_BYTES = 256 << 10
 _MAX_HOSTS = 100
 _SAFE_METHODS = frozenset(("GET", "HEAD", "OPTIONS"))
 
@@ -202,12 +207,37 @@ class Request:
         return any(term.partition(";")[0].strip().lower() == kind for term in self.headers.get("accept", "").split(","))
 
     async def body(self, max_bytes: int | None = None) -> bytes:
-        """Read the entire body. Raises RequestError if it is too large or stalls."""
-        chunks = []
-        async for chunk in self.chunks(max_bytes):
-            chunks.append(chunk)
+        """Read the entire body. Raises RequestError if it is too large or stalls.
+
+        If the route has the parameter `CONTENT_ENCODING`, the body may be compressed. The limit applies to both sizes.
+        """
+        limit = self.state.settings.max_request_bytes if max_bytes is None else max_bytes
+        is_compressed = self._content_encoding in ("gzip", "x-gzip") and CONTENT_ENCODING in self.operation.parameters
+        if not is_compressed:
+            return await self._collect(self.chunks(limit))
+        compressed_body = await self._collect(self._received_chunks(limit))
+        return await self._collect(self._decompressed_chunks(compressed_body, limit))
+
+    async def _collect(self, chunks: AsyncIterator[bytes]) -> bytes:
+        collected_chunks = []
+        async for chunk in chunks:
+            collected_chunks.append(chunk)
             await self.use_memory(len(chunk))
-        return b"".join(chunks)
+        return b"".join(collected_chunks)
+
+    async def _decompressed_chunks(self, data: bytes, limit: int) -> AsyncIterator[bytes]:
+        """Decompress gzip a chunk at a time, so that a small body cannot expand far beyond the limit."""
+        size = 0
+        with gzip.GzipFile(fileobj=io.BytesIO(data)) as file:
+            while chunk := await self.run(_read_gzip_chunk, file):
+                size += len(chunk)
+                if size > limit:
+                    raise decompressed_too_large_error(limit)
+                yield chunk
+
+    @property
+    def _content_encoding(self) -> str:
+        return self.headers.get("content-encoding", "identity").strip().lower()
 
     async def use_memory(self, size: int) -> None:
         """Charge the request for more bytes, and wait if the broker has none to spare."""
@@ -215,11 +245,23 @@ class Request:
         _classify_write(self.memory.size)
         await self.memory.admit_async()
 
-    async def chunks(self, max_bytes: int | None = None) -> AsyncIterator[bytes]:
-        """Yield the body as it arrives."""
-        limit = self.state.settings.max_request_bytes if max_bytes is None else max_bytes
-        if self.headers.get("content-encoding", "identity").strip().lower() != "identity":
-            raise RequestError("compressed bodies are not supported; omit Content-Encoding", "unsupported_media_type")
+    async def use_parsing_memory(self, size: int) -> None:
+        """Like `use_memory`, for bytes that will not be written, and so do not make the request a large write."""
+        self.memory.grow(size)
+        await self.memory.admit_async()
+
+    def chunks(self, limit: int) -> AsyncIterator[bytes]:
+        """Iterate over an uncompressed body as it arrives."""
+        if self._content_encoding != "identity":
+            alternative = ", or use gzip" if CONTENT_ENCODING in self.operation.parameters else ""
+            raise RequestError(
+                f"this route does not support the Content-Encoding {short_repr(self._content_encoding)}; "
+                f"send the body uncompressed and omit that header{alternative}",
+                "unsupported_media_type",
+            )
+        return self._received_chunks(limit)
+
+    async def _received_chunks(self, limit: int) -> AsyncIterator[bytes]:
         if self.headers.get("transfer-encoding", "chunked").strip().lower() != "chunked":
             raise RequestError("unsupported Transfer-Encoding; use chunked alone, or Content-Length")
         if self.scope["http_version"] == "1.0" and not self._declares_body():
@@ -273,7 +315,10 @@ class Request:
 
     async def parse_document(self, data: bytes) -> Any:
         model = self.operation.model
-        return _parse_body(data, model) if len(data) <= _SMALL_BYTES else await self.run(_parse_body, data, model)
+        if len(data) <= _SMALL_BYTES:
+            return _parse_body(data, model)
+        await self.use_parsing_memory(await self.run(parsing_bytes, data))
+        return await self.run(_parse_body, data, model)
 
     async def json_response(self, content: Any) -> Json:
         """Encode a potentially large response in a thread."""
@@ -325,6 +370,19 @@ def _split_url(url: str) -> SplitResult:
         return urlsplit(url)
     except ValueError:
         return urlsplit("")
+
+
+def _read_gzip_chunk(file: gzip.GzipFile) -> bytes:
+    try:
+        return file.read(_GZIP_CHUNK_BYTES)
+    except (gzip.BadGzipFile, EOFError, zlib.error) as error:
+        raise RequestError(
+            f"the body is not valid gzip: {error}; send all of the compressed data, or omit Content-Encoding"
+        ) from error
+
+
+def decompressed_too_large_error(limit: int) -> RequestError:
+    return RequestError(f"the decompressed body exceeds the limit of {limit:,} bytes", "request_too_large")
 
 
 def _too_large_error(limit: int) -> RequestError:

@@ -10,6 +10,7 @@ from starlette.responses import Response
 
 from jjq.errors import JjqError, SchemaMismatch
 from jjq.server.http.errors import RequestError
+from jjq.server.http.push_memory import reserve_for_push
 from jjq.server.http.requests import Request
 from jjq.server.http.routes.push import explain_schema_mismatch, push_value
 from jjq.server.http.routing import BINARY, BYTES, TEXT, Parameter, RouteTable, query
@@ -85,6 +86,7 @@ async def pub(request: Request) -> Response:
     try:
         await push_value(request, topic, body, delay=delay)
     except SchemaMismatch:  # the topic has a schema, so the body must be a row
+        await reserve_for_push(request, topic, body)
         with explain_schema_mismatch(topic):
             await request.run(request.state.push, topic, lambda handle: push_bodies(handle, [body], delay))
     return _ok_response()
@@ -112,8 +114,10 @@ def _parse_delay(text: str | None) -> float | None:
 @nsq_errors
 async def mpub(request: Request) -> Response:
     (topic,) = _read_names(request, "topic")
+    body = await request.body()
+    await reserve_for_push(request, topic, body, has_lines=True)
     with explain_schema_mismatch(topic):
-        await request.run(_push_messages, request, topic, await request.body())
+        await request.run(_push_messages, request, topic, body)
     return _ok_response()
 
 

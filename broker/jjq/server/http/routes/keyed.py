@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 from typing import Annotated, Any, Literal
 
 from msgspec import Meta
@@ -29,6 +28,7 @@ from jjq.server.http.cursors import (
 )
 from jjq.server.http.errors import RequestError
 from jjq.server.http.parameters import PARTITION_FILTER, TOPIC, max_records
+from jjq.server.http.push_memory import reserve_for_push
 from jjq.server.http.records import decode_bytes, record_json
 from jjq.server.http.requests import Request
 from jjq.server.http.responses import PUSHED, RECORD, shape
@@ -196,7 +196,9 @@ def _format_next_cursor(scan: Scan, tasks: list[Part], record: Record) -> str:
 async def delete_keys(request: Request) -> dict[str, Any]:
     if request.media_type != JSON:
         raise RequestError(f"the Content-Type header must be {JSON}", "unsupported_media_type")
-    return push_result_json(await request.run(functools.partial(_push_deletes, request, await request.body())))
+    data = await request.body()
+    await reserve_for_push(request, request.arguments["topic"], data, is_document=True)
+    return push_result_json(await request.run(_push_deletes, request, data))
 
 
 def _push_deletes(request: Request, data: bytes) -> Positions:

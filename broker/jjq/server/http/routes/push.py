@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Iterator, Mapping, Sequence
+import itertools
+from collections.abc import Iterator, Sequence
 from typing import Any
 from urllib.parse import quote
 
@@ -13,6 +14,7 @@ import pyarrow as pa
 from jjq.api.topic import Topic
 from jjq.base.checks import estimate_bytes, short_repr
 from jjq.columns.buffers import key_to_bytes
+from jjq.columns.headers import headers_size
 from jjq.columns.json_rows import JsonRow
 from jjq.columns.views import buffer_bytes
 from jjq.errors import JjqError, RecordTooLarge, SchemaMismatch
@@ -21,20 +23,24 @@ from jjq.model import Position, Positions
 from jjq.server.http.batching import PendingRecord
 from jjq.server.http.bodies import NewRecord, NewRecords, check_body, parse_json
 from jjq.server.http.errors import RequestError
-from jjq.server.http.parameters import TARGET_PARTITION, TOPIC
+from jjq.server.http.parameters import CONTENT_ENCODING, TARGET_PARTITION, TOPIC
+from jjq.server.http.push_memory import reserve_for_push
 from jjq.server.http.records import decode_bytes, headers_for, position_json, timestamp_for, value_for
-from jjq.server.http.requests import Request
+from jjq.server.http.requests import Request, decompressed_too_large_error
 from jjq.server.http.responses import PUSHED, shape
-from jjq.server.http.routing import ARROW, BINARY, BYTES, JSON, LINES, TEXT, RouteTable, query
+from jjq.server.http.routing import ARROW, BINARY, BYTES, JSON, LINES, TEXT, RouteTable, header, query
 from jjq.server.http.state import unless_all_none
+from jjq.server.http.webhook_headers import HeaderPairs, parse_names, record_headers
 from jjq.server.operations.batches import check_batch, check_rows
 from jjq.server.operations.internals import store_time_us
+from jjq.server.operations.large_json_rows import to_json_row
 from jjq.server.operations.messages import value_of
 from jjq.server.operations.rights import check_may_write_as
 from jjq.server.settings import ServerSettings
 
 table = RouteTable("Records")
 _MAX_POSITIONS = 1000
+_BLANKS = b"\r \t"
 _DELAY = query("delay", "Seconds before channels deliver the records.", float, ge=0, le=1e9)
 
 
@@ -54,6 +60,7 @@ _DELAY = query("delay", "Seconds before channels deliver the records.", float, g
         query("timestamp", "Arrow only: the column of producer timestamps."),
         query("writer_id", "Arrow only: the writer, for exactly-once delivery."),
         query("batch_id", "Arrow only: the writer's batch number. A repeated batch is ignored.", int, ge=0, le=1 << 62),
+        CONTENT_ENCODING,
     ],
     body={JSON: (NewRecord, NewRecords), BYTES: BINARY, TEXT: str, LINES: str, ARROW: BINARY},
     returns=PUSHED,
@@ -73,9 +80,13 @@ async def push_records(request: Request) -> dict[str, Any]:
             raise RequestError(
                 f"the key parameter does not apply to JSON; set `key` in each record; {_value_url_advice(request)}"
             )
-        return push_result_json(await request.run(_push_document, request, await request.body()))
+        data = await request.body()
+        await reserve_for_push(request, arguments["topic"], data, is_document=True)
+        return push_result_json(await request.run(_push_document, request, data))
     if media_type == LINES:
-        return push_result_json(await request.run(_push_lines, request, await request.body()))
+        data = await request.body()
+        await reserve_for_push(request, arguments["topic"], data, has_lines=True)
+        return push_result_json(await request.run(_push_lines, request, data))
     key = None if arguments["key"] is None else arguments["key"].encode()
     position = await push_value(
         request, arguments["topic"], await request.body(), key, arguments["partition"], arguments["delay"]
@@ -88,17 +99,33 @@ async def push_records(request: Request) -> dict[str, Any]:
     "/api/topics/{topic}/value",
     "push",
     "Push the body as one record's value. This suits webhooks and devices, since the content type is ignored. A topic "
-    "without a schema stores the body unchanged, and one with a schema takes a JSON object of its columns. The topic is "
-    "created on first use.",
-    parameters=[TOPIC, query("key", "Record key."), TARGET_PARTITION, _DELAY],
+    "without a schema stores the body unchanged, and one with a schema takes a JSON object of its columns. The record "
+    "keeps a CloudEvent's `ce-*` headers and its Content-Type. The topic is created on first use.",
+    parameters=[
+        TOPIC,
+        query("key", "Record key."),
+        TARGET_PARTITION,
+        _DELAY,
+        query("headers", "Comma-separated names of other request headers to keep. Credentials are refused."),
+        CONTENT_ENCODING,
+        header("ce-specversion", "A CloudEvent's version. The record keeps every header that begins with `ce-`."),
+        header("ce-id", "A CloudEvent's ID."),
+        header("ce-source", "A CloudEvent's source."),
+        header("ce-type", "A CloudEvent's type."),
+    ],
     body={JSON: dict, BYTES: BINARY, TEXT: str},
     returns=PUSHED,
 )
 async def push_body(request: Request) -> dict[str, Any]:
     arguments = request.arguments
     key = None if arguments["key"] is None else arguments["key"].encode()
+    header_names = parse_names(arguments["headers"])
+    headers = record_headers(request.scope["headers"], header_names, request.state.guard.is_secret)
     value = JsonRow(await request.body())
-    position = await _push_one(request, arguments["topic"], value, key, arguments["partition"], arguments["delay"])
+    await reserve_for_push(request, arguments["topic"], value)
+    position = await _push_one(
+        request, arguments["topic"], value, key, arguments["partition"], arguments["delay"], headers or None
+    )
     return push_result_json([position])
 
 
@@ -122,19 +149,29 @@ async def push_value(
 
 
 async def _push_one(
-    request: Request, name: str, value: bytes, key: bytes | None, partition: int | None, delay: float | None
+    request: Request,
+    name: str,
+    value: bytes,
+    key: bytes | None,
+    partition: int | None,
+    delay: float | None,
+    headers: HeaderPairs | None = None,
 ) -> Position:
     """Push one record, batched with concurrent requests where possible."""
     size = len(value) + len(key or b"")
+    if headers is not None:
+        size += headers_size(headers)
     request.admit_record(size)
     if partition is None and delay is None:
-        return await request.state.batcher.push(name, PendingRecord(value, key, None, size))
+        return await request.state.batcher.push(name, PendingRecord(value, key, headers, size))
 
     def push(topic: Topic) -> Position:
         topic_value = value_of(topic, value)
         if isinstance(topic_value, JsonRow):  # only `push_many` parses these
-            return topic.push_many([topic_value], keys=unless_all_none([key]), partition=partition, delay=delay)[0]
-        return topic.push(topic_value, key=key, partition=partition, delay=delay)
+            keys = unless_all_none([key])
+            all_headers = unless_all_none([headers])
+            return topic.push_many([topic_value], keys=keys, headers=all_headers, partition=partition, delay=delay)[0]
+        return topic.push(topic_value, key=key, headers=headers, partition=partition, delay=delay)
 
     return await request.run(request.state.push, name, push)
 
@@ -199,31 +236,38 @@ def _push_documents(request: Request, records: Sequence[Any], atomic: bool, topi
 
 
 def _push_lines(request: Request, data: bytes) -> Positions:
-    lines = {number: line for number, line in enumerate(data.split(b"\n"), 1) if line.strip(b"\r \t")}
+    lines = [line for line in data.split(b"\n") if line.strip(_BLANKS)]
     if not lines:
         raise RequestError("the body has no lines")
-    request.check_record_size(max(map(len, lines.values())))
+    request.check_record_size(max(map(len, lines)))
     request.caller.charge_rate_limit(len(lines), len(data))
-    return request.state.push(request.arguments["topic"], functools.partial(_push_each_line, request, lines))
+    return request.state.push(request.arguments["topic"], functools.partial(_push_each_line, request, data, lines))
 
 
-def _push_each_line(request: Request, lines: Mapping[int, bytes], topic: Topic) -> Positions:
-    """Push one record for each line. `lines` maps 1-based line numbers, which errors report, to non-empty lines."""
+def _push_each_line(request: Request, data: bytes, lines: Sequence[bytes], topic: Topic) -> Positions:
+    """Push one record for each of `lines`, which are those of `data` that are not blank."""
     topic.refresh()
     arguments = request.arguments
-    values: list[Any] = [line.removesuffix(b"\r") for line in lines.values()]
-    if topic.schema is not None:
-        values = list(map(JsonRow, values))
+    values: list[Any] = [line.removesuffix(b"\r") for line in lines]
+    schema = topic.schema
+    if schema is not None:
+        values = [to_json_row(value, schema) for value in values]
     keys = None if arguments["key"] is None else [arguments["key"]] * len(values)
     try:
         return topic.push_many(values, keys=keys, partition=arguments["partition"], delay=arguments["delay"])
     except (SchemaMismatch, RecordTooLarge) as error:
         if (index := error.details.get("record")) is not None:
-            number = list(lines)[index]
+            number = _line_number(data, index)
             if isinstance(error, SchemaMismatch):
-                _check_syntax(lines[number], number)
+                _check_syntax(lines[index], number)
             error.message = error.message.replace(f"record {index}", f"line {number}", 1)
         raise
+
+
+def _line_number(data: bytes, record_index: int) -> int:
+    """Return the 1-based number of a record's line. Blank lines are not records."""
+    numbers = (number for number, line in enumerate(data.split(b"\n"), 1) if line.strip(_BLANKS))
+    return next(itertools.islice(numbers, record_index, None))
 
 
 def _check_syntax(line: bytes, number: int) -> None:
@@ -284,7 +328,7 @@ def _unpacked_bytes(data: bytes, limit: int) -> int:
     for message in pa.ipc.MessageReader.open_stream(data):
         size += flatbuffers.unpacked_bytes(message.metadata.to_pybytes(), memoryview(message.body or b""))
         if size > limit:
-            raise RequestError(f"the decompressed body exceeds the limit of {limit:,} bytes", "request_too_large")
+            raise decompressed_too_large_error(limit)
     return size
 
 

@@ -27,22 +27,21 @@ FROM channels c JOIN topics t ON t.id = c.topic_id JOIN channel_leases l ON l.ch
 WHERE l.channel_id IN (SELECT id FROM channels) AND l.due_at = 0 AND COALESCE(l.reason, '') <> 'revived'
 
 -- name: parked_offsets
--- The first parked record of each partition, by the reason that it had before. A key is left out while its record is
--- being retried, unless the retries may never end.
-SELECT t.name, c.name, f.partition, f.start_offset, f.is_deferred, f.is_revived, m.value
+-- The first parked record of each partition, the first that was deferred, and the time of the revival of any. A key is
+-- left out while its record is being retried, unless the retries may never end.
+SELECT t.name, c.name, k.partition, MIN(k.first_offset), MIN(k.deferred_offset),
+MAX(CASE WHEN k.has_revived = 1 THEN m.value END)
 FROM (
-SELECT l.channel_id, l.partition, MIN(l.start_offset) AS start_offset,
-CASE WHEN l.reason = 'deferred' THEN 1 ELSE 0 END AS is_deferred,
-CASE WHEN l.reason = 'revived' THEN 1 ELSE 0 END AS is_revived
-FROM channel_leases l LEFT JOIN (
-SELECT DISTINCT channel_id, key_hash FROM channel_leases
-WHERE channel_id IN (SELECT id FROM channels WHERE ordered = 1 AND max_attempts IS NOT NULL) AND due_at < :never
-AND attempts > CASE WHEN consumer_id IS NULL THEN 0 ELSE 1 END
-) retried ON retried.channel_id = l.channel_id AND retried.key_hash = l.key_hash
-WHERE l.channel_id IN (SELECT id FROM channels WHERE ordered = 1) AND l.due_at = :never AND retried.channel_id IS NULL
-GROUP BY l.channel_id, l.partition, is_deferred, is_revived
-) f JOIN channels c ON c.id = f.channel_id JOIN topics t ON t.id = c.topic_id
+SELECT channel_id, partition,
+MIN(CASE WHEN due_at = :never AND COALESCE(reason, '') NOT IN ('deferred', 'revived') THEN start_offset END) AS first_offset,
+MIN(CASE WHEN due_at = :never AND reason = 'deferred' THEN start_offset END) AS deferred_offset,
+MAX(CASE WHEN due_at = :never AND reason = 'revived' THEN 1 ELSE 0 END) AS has_revived,
+MAX(CASE WHEN consumer_id IS NULL THEN attempts ELSE attempts - 1 END) AS failed_attempts
+FROM channel_leases WHERE channel_id IN (SELECT id FROM channels WHERE ordered = 1) AND key_hash IS NOT NULL
+GROUP BY channel_id, key_hash, partition
+) k JOIN channels c ON c.id = k.channel_id JOIN topics t ON t.id = c.topic_id
 LEFT JOIN meta m ON m.key = 'last revival ' || c.id
+WHERE k.failed_attempts = 0 OR c.max_attempts IS NULL GROUP BY t.name, c.name, k.partition
 
 -- name: failed_writers
 SELECT w.id FROM writers w JOIN meta m ON m.key = 'failure ' || w.id WHERE w.query_id = :query_id OR w.id = :writer

@@ -100,16 +100,16 @@ def _load_parked(context: Context, work_by_channel: Mapping[tuple[str, str], _Ch
     """Sets the offsets of each ordered channel's first parked records, and the waiting time of the revived ones."""
     now = context.now_us()
     rows = context.catalog.driver.rows("parked_offsets", never=NEVER)
-    for topic, name, partition, offset, is_deferred, is_revived, revived_at in rows:
+    for topic, name, partition, first_offset, deferred_offset, revived_at in rows:
         work = work_by_channel.get((topic, name))
         if work is None:
             continue
-        if is_revived:
-            work.waiting_s = max(work.waiting_s, (now - int(revived_at or now)) / 1_000_000)
-        elif is_deferred:
-            work.parked_deferred_offsets[partition] = offset
-        else:
-            work.parked_offsets[partition] = offset
+        if first_offset is not None:
+            work.parked_offsets[partition] = first_offset
+        if deferred_offset is not None:
+            work.parked_deferred_offsets[partition] = deferred_offset
+        if revived_at is not None:
+            work.waiting_s = max(work.waiting_s, (now - int(revived_at)) / 1_000_000)
 
 
 def _measure_undated(context: Context, channels: Collection[_ChannelWork]) -> None:

@@ -17,10 +17,11 @@ from jjq.access.stage import CommitRequest, Stage, check_commit
 from jjq.access.topic_log import TopicLog
 from jjq.access.topic_state import Headers, Timestamp, TopicState, partition_of
 from jjq.base.checks import check_bool, short_repr
+from jjq.base.single_columns import is_frame, unwrap_column
 from jjq.columns.buffers import Key, key_to_bytes
 from jjq.columns.deferral import Delay, defer_all, due_time_us
 from jjq.columns.evolution import merge_schemas
-from jjq.columns.frames import check_arrays, decoded_size, is_frame, is_pandas, to_table
+from jjq.columns.frames import check_arrays, decoded_size, is_pandas, to_table
 from jjq.columns.headers import check_headers
 from jjq.columns.schema import SYSTEM_FIELDS
 from jjq.errors import InvalidArgument, JjqError
@@ -116,20 +117,15 @@ def push_many(
     """Checks the values, routes them to partitions and appends them. `Topic.push_many` describes the arguments."""
     check_bool(atomic, "atomic")
     values = _value_list(values)
-    for name, argument in (("keys", keys), ("headers", headers), ("timestamps", timestamps)):
-        if argument is None:
-            continue
-        if isinstance(argument, (str, bytes, Mapping)) or not hasattr(argument, "__len__"):
-            raise InvalidArgument(f"{name} must be a list with one entry for each value, not {type(argument).__name__}")
-        if len(argument) != len(values):
-            raise InvalidArgument(f"{len(values)} values and {len(argument)} {name}: give one for each, or none")
+    keys = _entry_list("keys", keys, len(values))
+    headers = _entry_list("headers", headers, len(values))
+    stamps = _entry_list("timestamps", timestamps, len(values))
     if not values:
         return Positions([])
     key_list = None
     if keys is not None:
         key_list = [None if key is None else key_to_bytes(key) for key in keys]
     header_lists = None if headers is None else [check_headers(record_headers) for record_headers in headers]
-    stamps = None if timestamps is None else list(timestamps)
     if delay is not None:
         header_lists = defer_all(header_lists, len(values), due_time_us(delay, log.now_us()))
     if atomic:
@@ -189,6 +185,19 @@ def _value_list(values: Sequence[Any]) -> list[Any]:
         raise InvalidArgument(
             f"push_many takes a list of values, not {type(values).__name__}; use push for one value"
         ) from error
+
+
+def _entry_list(name: str, argument: Any, value_count: int) -> list[Any] | None:
+    """Returns an optional argument of `push_many` as a list. Raises InvalidArgument unless it has an entry per value."""
+    if argument is None:
+        return None
+    expectation = f"{name} must be a list with one entry for each value"
+    entries = unwrap_column(argument, expectation)
+    if isinstance(entries, (str, bytes, Mapping)) or not hasattr(entries, "__len__"):
+        raise InvalidArgument(f"{expectation}, not {type(argument).__name__}")
+    if len(entries) != value_count:
+        raise InvalidArgument(f"{value_count} values and {len(entries)} {name}: give one for each, or none")
+    return list(entries)
 
 
 def _rows_by_partition(routing: Sequence[int]) -> dict[int, list[int]]:

@@ -11,10 +11,11 @@ import pyarrow as pa
 
 from jjq.access.topic_state import TopicState
 from jjq.base.checks import short_repr
+from jjq.base.single_columns import is_frame, unwrap_column
 from jjq.columns.buffers import binary_array, integer_array, key_to_bytes
 from jjq.columns.coercion import as_mapping
 from jjq.columns.declared_key import DELETED, KeyFormat
-from jjq.columns.frames import is_frame, to_table
+from jjq.columns.frames import to_table
 from jjq.columns.json_rows import decode_json, fit_row
 from jjq.columns.json_values import decode_base64
 from jjq.columns.row_format import RowFormat
@@ -29,14 +30,12 @@ def list_keys(topic: TopicState, keys: Any, method_name: str) -> Iterable[Any]:
 
     `method_name` is "get" or "delete", for the error message.
     """
-    if isinstance(keys, (pa.Array, pa.ChunkedArray)):
-        return list(keys.to_pylist())
     if topic.key and (is_frame(keys) or isinstance(keys, pa.RecordBatchReader)):
         return list(to_table(keys, topic.schema).to_pylist())
-    if isinstance(keys, (str, bytes, Mapping, tuple)) or is_frame(keys) or not isinstance(keys, Iterable):
-        raise InvalidArgument(
-            f"{method_name}_many takes a list of keys, not {type(keys).__name__}; use {method_name} for one"
-        )
+    expectation = f"{method_name}_many takes a list of keys"
+    keys = unwrap_column(keys, expectation)
+    if isinstance(keys, (str, bytes, Mapping, tuple)) or not isinstance(keys, Iterable):
+        raise InvalidArgument(f"{expectation}, not {type(keys).__name__}; use {method_name} for one")
     return keys
 
 

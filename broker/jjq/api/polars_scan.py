@@ -9,6 +9,7 @@ from typing import Any
 
 import pyarrow as pa
 
+from jjq.base.single_columns import unwrap_column
 from jjq.columns.schema import METADATA_TYPES
 from jjq.errors import InvalidArgument, SchemaMismatch
 
@@ -31,7 +32,7 @@ def scan(name: str, read: Callable[..., pa.RecordBatchReader], arguments: Mappin
 
     from jjq.filters.from_polars import to_sql
 
-    read = functools.partial(read, **{key: _copy(value) for key, value in arguments.items()})
+    read = functools.partial(read, **{key: _copy(key, value) for key, value in arguments.items()})
     with read() as reader:  # checks the arguments without reading rows
         schema = reader.schema
     types = pl.DataFrame(schema.empty_table()).schema
@@ -78,8 +79,10 @@ def scan(name: str, read: Callable[..., pa.RecordBatchReader], arguments: Mappin
     return register_io_source(frames, schema=types)
 
 
-def _copy(argument: Any) -> Any:
+def _copy(name: str, argument: Any) -> Any:
     """Copies a collection or iterator, so that every later read sees the same argument."""
+    if name in ("columns", "metadata", "partitions"):
+        argument = unwrap_column(argument, f"{name} must be a list")
     if isinstance(argument, Mapping):
         return dict(argument)
     if isinstance(argument, Iterable) and not isinstance(argument, (str, bytes)):

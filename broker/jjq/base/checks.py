@@ -11,6 +11,7 @@ from datetime import timedelta
 from typing import Any, TypeVar
 from weakref import WeakSet
 
+from jjq.base.single_columns import unwrap_column
 from jjq.base.urls import hide_passwords
 from jjq.errors import InvalidArgument
 
@@ -83,7 +84,11 @@ def reject_duplicate_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def check_list(iterable: object, kind: type[T], expectation: str) -> list[T]:
-    """Validate an iterable of `kind` (not a string or mapping) and return a list. Errors begin with `expectation`."""
+    """Validate an iterable of `kind` (not a string or mapping) and return a list. Errors begin with `expectation`.
+
+    A frame, series or array of one column stands for its values.
+    """
+    iterable = unwrap_column(iterable, expectation)
     if not isinstance(iterable, Iterable) or isinstance(iterable, (str, bytes, Mapping)):
         raise InvalidArgument(f"{expectation}, not one {type(iterable).__name__}")
     elements = list(iterable)

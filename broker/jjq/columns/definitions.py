@@ -16,10 +16,11 @@ from uuid import UUID
 import pyarrow as pa
 
 from jjq.base.checks import short_repr
+from jjq.base.single_columns import is_frame
 from jjq.classes.annotations import aliased_type, is_path_or_url
 from jjq.classes.json_dicts import is_json_dict
 from jjq.columns.evolution import has_type
-from jjq.columns.frames import is_frame, is_pandas, to_table
+from jjq.columns.frames import is_pandas, to_table
 from jjq.columns.json_fields import json_field
 from jjq.columns.schema import MAX_DEPTH, MAX_DIGITS, TIME, TIMESTAMP, check_schema
 from jjq.columns.type_names import parse_data_type

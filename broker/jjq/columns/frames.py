@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import pyarrow as pa
 
+from jjq.base.single_columns import is_instance_of
 from jjq.columns import compute as pc
 from jjq.columns.coercion import CONVERSION_ERRORS, check_values
 from jjq.columns.json_fields import to_column
@@ -72,9 +73,7 @@ def check_arrays(names: Iterable[str], columns: Iterable[Any]) -> None:
 
 def is_pandas(data: object) -> bool:
     """Return whether a value is a pandas DataFrame, without importing pandas."""
-    return any(
-        cls.__name__ == "DataFrame" and cls.__module__.partition(".")[0] == "pandas" for cls in type(data).__mro__
-    )
+    return is_instance_of(data, "pandas", "DataFrame")
 
 
 def _from_pandas(frame: Any, topic_schema: pa.Schema | None) -> pa.Table:
@@ -143,11 +142,6 @@ def _without_nan(value: Any) -> Any:
 
 def _is_column(data: object) -> bool:
     return isinstance(data, (pa.Array, pa.ChunkedArray)) or type(data).__name__ == "Series"  # pandas' or Polars'
-
-
-def is_frame(data: object) -> bool:
-    """Return whether a value is a table or DataFrame."""
-    return hasattr(type(data), "columns") and not isinstance(data, Iterator)  # database cursors also have columns
 
 
 def decoded_size(table: pa.Table) -> int:

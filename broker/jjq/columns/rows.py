@@ -11,8 +11,8 @@ from typing import Any
 import pyarrow as pa
 
 from jjq.base.checks import short_repr
+from jjq.base.single_columns import is_frame
 from jjq.columns.coercion import CONVERSION_ERRORS, all_of_type, as_mapping
-from jjq.columns.frames import is_frame
 from jjq.columns.json_fields import to_column
 from jjq.columns.json_rows import JsonRow, columns_from_json, parse_row
 from jjq.columns.schema import match_names, unknown_columns_error

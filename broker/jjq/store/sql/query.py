@@ -13,6 +13,7 @@ from jjq.api import table_names
 from jjq.api.topic import Topic
 from jjq.api.views import Views, find_view
 from jjq.base.extras import install_advice
+from jjq.base.single_columns import is_instance_of, unwrap_column
 from jjq.columns.schema import METADATA_TYPES
 from jjq.errors import Forbidden, InvalidArgument, InvalidName, TopicDeleted, TopicNotFound
 from jjq.model import TopicOffsets
@@ -72,6 +73,7 @@ class QueryBinder:
         """Creates a view for each table in the query, and returns the query as a DuckDB relation."""
         if not isinstance(text, str):
             raise InvalidArgument(f"query must be SQL text, not {type(text).__name__}")
+        params = _unwrap_params(params)
         try:
             names = QueryNames.of(self._connection, text)
             topic_names = across_replacements(lambda: self._resolve_tables(sorted(names.tables)))
@@ -168,3 +170,19 @@ class QueryBinder:
 def quote_name(*path: str) -> str:
     """Returns a dotted SQL name with each part in double quotes."""
     return ".".join('"' + name.replace('"', '""') + '"' for name in path)
+
+
+def _unwrap_params(params: Any) -> Any:
+    """Replaces frames and series with their values. DuckDB would take the column names of a pandas frame."""
+    params = unwrap_column(params, "params must be a list for the placeholders ?, or a dict for $name")
+    if isinstance(params, dict):
+        return {name: _unwrap_parameter(value) for name, value in params.items()}
+    if isinstance(params, list | tuple):
+        return [_unwrap_parameter(value) for value in params]
+    return params
+
+
+def _unwrap_parameter(value: Any) -> Any:
+    if is_instance_of(value, "numpy", "ndarray"):  # DuckDB takes these itself, also as nested lists
+        return value
+    return unwrap_column(value, "a parameter must be a value or a list")

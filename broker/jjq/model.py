@@ -344,6 +344,20 @@ class TablePart(NamedTuple):
 NOW = -1  # as the end of a `TablePart`
 
 
+ValueList = Mapping[str, Sequence[Any]]  # the values after an IN, by their kind; see `filters.value_lists`
+
+
+@dataclass(frozen=True)
+class WhereWithLists:
+    """A filter whose lists are too long for its text. Each `IN (?)` in `sql` stands for the next of the `lists`."""
+
+    sql: str
+    lists: tuple[ValueList, ...] = field(repr=False)
+
+
+Where = str | WhereWithLists
+
+
 class TableRead(NamedTuple):
     """A read of distinct partitions. `skip` is the policy for data loss. `unfiltered` keeps deletes and keyless records.
 
@@ -359,7 +373,7 @@ class TableRead(NamedTuple):
     unfiltered: bool = False
     target_bytes: int = 1 << 20
     deletes: bool = False
-    where: str | None = None
+    where: Where | None = None
     records: bool = False
     changes: bool = False
 

@@ -39,6 +39,7 @@ class Features(NamedTuple):
     job_failures: bool = True  # a query can report that it has failed, and that it runs again
     revives_chosen: bool = True  # `revive` takes the offsets of dead letters
     table_queries: bool = True  # the store lists a table's queries, and a job in foreachBatch owns its subscriber
+    value_lists: bool = True  # the lists of a filter can be sent beside its text
 
     @classmethod
     def from_hello(cls, hello: Mapping[str, Any]) -> Features:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import replace
 from typing import Any
 
 import pyarrow as pa
@@ -12,6 +13,8 @@ import pyarrow as pa
 from jjq.base.single_columns import unwrap_column
 from jjq.columns.schema import METADATA_TYPES
 from jjq.errors import InvalidArgument, SchemaMismatch
+from jjq.filters.value_lists import sql_of
+from jjq.model import Where
 
 
 def import_polars() -> Any:
@@ -41,11 +44,8 @@ def scan(name: str, read: Callable[..., pa.RecordBatchReader], arguments: Mappin
         """Reads with as much of Polars' predicate as the store can apply."""
         where = None if predicate is None else to_sql(predicate, types)
         if where:
-            user_filter = arguments.get("where")
-            if user_filter:
-                where = f"({user_filter}\n) AND {where}"  # the newline ends any comment in `user_filter`
             with contextlib.suppress(InvalidArgument):  # the store cannot apply this filter, so only Polars does
-                return read(**selection, where=where)
+                return read(**selection, where=_add_condition(arguments.get("where"), where))
         return read(**selection)
 
     def frames(columns: list[str] | None, predicate: Any, limit: int | None, _batch_size: int | None) -> Iterator[Any]:
@@ -77,6 +77,13 @@ def scan(name: str, read: Callable[..., pa.RecordBatchReader], arguments: Mappin
                         return
 
     return register_io_source(frames, schema=types)
+
+
+def _add_condition(user_filter: Where | None, condition: str) -> Where:
+    if not user_filter:
+        return condition
+    sql = f"({sql_of(user_filter)}\n) AND {condition}"  # the newline ends any comment in `user_filter`
+    return sql if isinstance(user_filter, str) else replace(user_filter, sql=sql)
 
 
 def _copy(name: str, argument: Any) -> Any:

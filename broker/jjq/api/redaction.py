@@ -8,12 +8,12 @@ from typing import Any
 from jjq.api.backend import RedactionStep
 from jjq.base.checks import check_list, counted, short_repr
 from jjq.errors import InvalidArgument
-from jjq.model import check_name
+from jjq.model import Where, check_name
 from jjq.reports import Progress
 
 
-def check_request(name: object, where: object, columns: object) -> tuple[str, str, list[str] | None]:
-    if not isinstance(where, str):
+def check_request(name: object, where: object, columns: object) -> tuple[str, Where, list[str] | None]:
+    if not isinstance(where, Where):
         raise InvalidArgument(f"where must be SQL text, such as 'user_id = 17', not {type(where).__name__}")
     names = None if columns is None else check_list(columns, str, "columns must be a list of names")
     if names is not None and not (names and all(isinstance(column, str) for column in names)):

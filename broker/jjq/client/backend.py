@@ -24,6 +24,7 @@ from jjq.client import objects, staging
 from jjq.client.channel import RemoteChannel
 from jjq.client.connection import ANSWER_S, Connection
 from jjq.client.direct_read import LocalFiles
+from jjq.client.filters import pack_where, supported_form
 from jjq.client.jobs import RemoteJobs
 from jjq.client.pipes import RemotePipes
 from jjq.client.pubsub import RemotePubSub
@@ -33,6 +34,7 @@ from jjq.client.topic import RemoteReader, RemoteTopicLog, unpack_topic
 from jjq.client.views import RemoteViews
 from jjq.client.writer_positions import RemoteWriterPositions
 from jjq.errors import InvalidArgument
+from jjq.filters.language import MAX_REDACTION_CHARACTERS
 from jjq.history.queries import QueryInfo
 from jjq.model import (
     Commit,
@@ -44,6 +46,7 @@ from jjq.model import (
     StagedFile,
     SubscriberRow,
     TopicOffsets,
+    Where,
     WriterInfo,
 )
 from jjq.reports import BrokerInfo, MaintenanceReport, Problem, Progress, VerifyReport
@@ -176,12 +179,13 @@ class Client(Backend):
     def max_value_bytes(self) -> int:
         return self._session.max_value_bytes
 
-    def redact(self, name: str, where: str, columns: list[str] | None, only_count: bool) -> Iterator[RedactionStep]:
+    def redact(self, name: str, where: Where, columns: list[str] | None, only_count: bool) -> Iterator[RedactionStep]:
         """Yields the steps of a redaction that the broker runs. After a broker restart, the redaction starts again."""
         require(self.features().redacts, "redact")
         handle = next(self._session.handle_numbers)
         step = RedactionStep()
-        args: dict[str, Any] = {"name": name, "where": where, "columns": columns, "only_count": only_count}
+        args: dict[str, Any] = {"name": name, "columns": columns, "only_count": only_count}
+        args |= pack_where(supported_form(self._session, where, MAX_REDACTION_CHARACTERS))
         try:
             while step.copies is None:
                 reply = self.connection.act("redact", answer_s=_LONG_S, handle=handle, **args)

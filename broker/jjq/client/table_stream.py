@@ -12,6 +12,7 @@ from jjq import wire
 from jjq.client.address import broker_error_of
 from jjq.client.brokers import BrokerLink
 from jjq.client.connection import Connection
+from jjq.client.filters import pack_where
 from jjq.client.reading import next_batch
 from jjq.errors import InvalidArgument
 from jjq.format.projection import output_schema
@@ -64,6 +65,7 @@ class _TicketRead:
 
     def _open(self, tasks: Sequence[TablePart]) -> None:
         fields = {"parts": tasks, "user": wire.pack_schema(self._request.user), "metadata": self._metadata}
+        fields |= pack_where(self._request.where)
         ticket = flight.Ticket(wire.encode({"table": self._topic_id, **self._request._asdict(), **fields}))
 
         def begin(client: BrokerLink, _: bool) -> tuple[Any, BrokerLink]:

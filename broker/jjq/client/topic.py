@@ -22,6 +22,7 @@ from jjq.api.handle import embedded_only
 from jjq.base.checks import MAX_INT
 from jjq.base.clock import now_us
 from jjq.client import key_reads, objects, staging, table_stream
+from jjq.client.filters import supported_form
 from jjq.client.log import RemoteAppender
 from jjq.client.reading import read_ticket
 from jjq.client.row_appends import send_rows
@@ -29,6 +30,7 @@ from jjq.client.session import ClientSession
 from jjq.columns.schema import physical_schema_of
 from jjq.config import from_stored_settings
 from jjq.errors import BrokerUnavailable, Forbidden, InvalidArgument, JjqError, TopicNotFound
+from jjq.filters.language import MAX_CHARACTERS
 from jjq.filters.probe import Probe
 from jjq.filters.pruning import decide_from_statistics, intersect, offset_ranges_of
 from jjq.format.fields import path_of
@@ -339,6 +341,8 @@ class RemoteTopicLog(TopicLog):
         return snapshots
 
     def read_table(self, topic: Any, request: TableRead) -> Iterator[pa.RecordBatch]:
+        if request.where is not None:
+            request = request._replace(where=supported_form(self._session, request.where, MAX_CHARACTERS))
         return table_stream.read_table(self._session.connection, self._id, request)
 
     def read_keys(self, topic: Any, request: KeyRead) -> list[pa.RecordBatch] | None:

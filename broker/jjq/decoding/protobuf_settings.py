@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 import pyarrow as pa
 
 from jjq.base.checks import short_repr
+from jjq.base.single_columns import unwrap_column
 from jjq.decoding.extras import require_extra
 from jjq.errors import Hint, InvalidArgument
 from jjq.pipe_settings import Decoding
@@ -23,7 +24,7 @@ def with_proto_content(settings: dict[str, Any]) -> dict[str, Any]:
     """Replaces `proto` and `proto_path` with a descriptor set in base64."""
     settings = dict(settings)
     proto = settings.get("proto")
-    folders = settings.pop("proto_path", None) or ()
+    folders = unwrap_column(settings.pop("proto_path", None), "proto_path must be a list of folders") or ()
     if proto is None and not folders:
         return settings
     if not isinstance(proto, str | os.PathLike | bytes):

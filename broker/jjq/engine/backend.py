@@ -57,6 +57,7 @@ from jjq.model import (
     StagedFile,
     TopicOffsets,
     TopicRow,
+    Where,
     WriterInfo,
     is_hidden,
     is_replaced,
@@ -168,7 +169,7 @@ class Engine(Backend):
             topics.find(self.context, name)  # reports a mistyped name
         return was_erased
 
-    def redact(self, name: str, where: str, columns: list[str] | None, only_count: bool) -> Iterator[RedactionStep]:
+    def redact(self, name: str, where: Where, columns: list[str] | None, only_count: bool) -> Iterator[RedactionStep]:
         from jjq.engine.redaction.restarts import redaction_steps
 
         self.context.check_open(write=True)

@@ -6,12 +6,14 @@ from jjq.base.extras import install_advice
 from jjq.errors import InvalidArgument
 from jjq.filters.columns import Fields
 from jjq.filters.predicates import Predicate
+from jjq.model import Where
 
 MAX_CHARACTERS = 20_000
+MAX_REDACTION_CHARACTERS = 1_000_000
 
 
 def parse_where(
-    sql: str,
+    where: Where,
     fields: Fields,
     *,
     limited: bool = True,
@@ -33,4 +35,4 @@ def parse_where(
             "where needs the `filters` extra in the process that opens the store or corrects rows, or on Spark's driver; "
             + install_advice("filters")
         ) from error
-    return parse(sql, fields, max_characters if limited else None, doubled_quotes, strict, exact)
+    return parse(where, fields, max_characters if limited else None, doubled_quotes, strict, exact)

@@ -16,6 +16,7 @@ import pyarrow as pa
 from sqlglot import exp
 from sqlglot.tokenizer_core import Token, TokenType
 
+from jjq.base.checks import short_repr
 from jjq.filters.escapes import unescape
 
 _TIME = r"([01]\d|2[0-3]):\d\d(:\d\d(\.\d{1,6})?)?"
@@ -23,6 +24,7 @@ _ZONE = r"Z|UTC|[+-]((0\d|1[0-7])(:?[0-5]\d)?|18(:?00)?)"
 _TIMESTAMP = re.compile(rf"(?P<date>\d{{4}}-\d\d-\d\d)([ T](?P<time>{_TIME}) ?(?P<zone>{_ZONE})?)?", re.ASCII)
 _ZONE_AFTER_MINUTES = re.compile(r"[ T]\d\d:\d\d ?[ZU+-]")
 _INTEGER = re.compile(r"[+-]?[0-9]+")
+_EXACT_NUMBER = re.compile(r"-?[0-9]+(\.[0-9]+)?")
 _DOUBLE = re.compile(r"[+-]?(([0-9]++\.?[0-9]*|\.[0-9]+)(e[+-]?[0-9]+)?|inf|infinity)|nan", re.IGNORECASE | re.ASCII)
 MAX_DIGITS = 38  # of a decimal
 _NEGATED_DIGITS = 34  # the precision of Spark's unary minus
@@ -38,6 +40,13 @@ _CAST_TYPES = {
     "TIME": pa.time64("us"),
     "FLOAT": pa.float32(),
     "DOUBLE": pa.float64(),
+}
+_CONSTANT_TYPES = {
+    "double": pa.float64(),
+    "date": pa.date32(),
+    "time": pa.time64("us"),
+    "timestamp": pa.timestamp("us", "UTC"),
+    "timestamp_ntz": pa.timestamp("us"),
 }
 
 
@@ -94,6 +103,19 @@ def literal_value(node: Any) -> Any:
     if node.key in ("placeholder", "parameter"):
         raise ValueError("a placeholder has no value; write a literal, or in Python pass params for ? or $name")
     raise ValueError(f"{node.sql('spark')} is not a column or a supported literal; filter the result instead")
+
+
+def constant_value(kind: str, value: Any) -> Any:
+    """Return what `literal_value` returns for the literal of a `value_lists.Constant`."""
+    if kind in _CONSTANT_TYPES:
+        return _cast_text(value, _CONSTANT_TYPES[kind])
+    if kind in ("integer", "decimal"):
+        if not _EXACT_NUMBER.fullmatch(str(value)):
+            raise ValueError(f"{short_repr(value)} is not an exact number")
+        return _parse_number(str(value))
+    if kind == "binary":
+        return bytes.fromhex(value)
+    return UUID(value) if kind == "uuid" else value
 
 
 def _parse_number(text: str) -> Decimal | float:

@@ -1,6 +1,7 @@
 """Binds parameters into a `where`, by replacing each placeholder with a literal of the value's type.
 
 This happens in the caller's process and without the parser, so it needs no extra, and brokers receive ordinary filters.
+Only lists that would make the text too long stay beside it; see `value_lists`.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from decimal import Decimal
 from enum import Enum
-from typing import Any, TypeVar
+from typing import Any, overload
 from uuid import UUID
 
 import pyarrow as pa
@@ -19,13 +20,20 @@ from jjq.base.checks import check_list, counted, short_repr
 from jjq.classes.annotations import is_path_or_url
 from jjq.columns.schema import MAX_DIGITS
 from jjq.errors import InvalidArgument
+from jjq.filters.language import MAX_CHARACTERS
 from jjq.filters.sql_text import format_literal, split_tokens
+from jjq.filters.value_lists import Constant, check_count, count_values, format_constant, inline_lists
+from jjq.model import ValueList, Where, WhereWithLists
 
 Params = Sequence[object] | Mapping[str, object] | None
-Where = TypeVar("Where", bound=str | None)
+_LONG_RANGE = range(-(2**63), 2**63)
 
 
-def bind(where: Where, params: Params) -> Where | str:
+@overload
+def bind(where: Where, params: Params) -> Where: ...
+@overload
+def bind(where: Where | None, params: Params) -> Where | None: ...
+def bind(where: Where | None, params: Params) -> Where | None:
     """Return `where` with a list's values in place of `?` or `$1`, or a dict's values in place of `$name`.
 
     Raises InvalidArgument unless each placeholder has a value, and each value is used.
@@ -39,6 +47,7 @@ def bind(where: Where, params: Params) -> Where | str:
     highest_number = 0
     follows_in = False
     pieces = []
+    value_lists: list[ValueList] = []
     for kind, text in split_tokens(where):
         if kind == "placeholder":
             name = text[1:] or str(highest_number + 1)
@@ -50,8 +59,17 @@ def bind(where: Where, params: Params) -> Where | str:
                     f"{name}; pass a list for ?, or a dict for $name"
                 )
             unused_names.pop(name, None)
-            # The spaces keep the literal apart from its neighbours: `-?` must not become the comment `--1`.
-            pieces.append(f" {_format_parameter(name, values[name], follows_in)} ")
+            if follows_in:
+                # An iterator can be read only once, but its name may be used again.
+                values[name] = items = check_list(
+                    values[name], object, f"parameter {name} follows IN, so it must be a list"
+                )
+                check_count(count_values(value_lists) + len(items))
+                value_lists.append(_to_value_list(name, items))
+                pieces.append(" (?) ")
+            else:
+                # The spaces keep the literal apart from its neighbours: `-?` must not become the comment `--1`.
+                pieces.append(f" {format_constant(_to_constant(name, values[name]))} ")
         elif kind == "comment":
             pieces.append(" ")  # so that no value can end up in what the parser takes for a comment
         else:
@@ -63,7 +81,11 @@ def bind(where: Where, params: Params) -> Where | str:
             f"where {short_repr(where)} has no placeholder for parameter {next(iter(unused_names))}; "
             "write ? or $name without quotes, or remove the value from params"
         )
-    return "".join(pieces)
+    sql = "".join(pieces)
+    if not value_lists:
+        return sql
+    where_with_lists = WhereWithLists(sql, tuple(value_lists))
+    return inline_lists(where_with_lists, MAX_CHARACTERS) or where_with_lists
 
 
 def _values_by_name(params: object) -> dict[str, object]:
@@ -77,42 +99,48 @@ def _values_by_name(params: object) -> dict[str, object]:
     return {str(number): value for number, value in enumerate(values, start=1)}
 
 
-def _format_parameter(name: str, value: object, follows_in: bool) -> str:
+def _to_value_list(name: str, items: Iterable[object]) -> ValueList:
+    value_list: dict[str, list[Any]] = {}
+    for item in items:
+        kind, value = _to_constant(name, item)
+        value_list.setdefault(kind, []).append(value)
+    return value_list
+
+
+def _to_constant(name: str, parameter: object) -> Constant:
+    # The usual values of long lists need no conversion.
+    if type(parameter) is int and parameter in _LONG_RANGE:
+        return "integer", parameter
+    if type(parameter) is str and parameter.isascii():
+        return "text", parameter
     try:
-        if not follows_in:
-            return _format_value(value)
-        items = check_list(value, object, f"parameter {name} follows IN, so it must be a list")
-        if not items:
-            return "(array())"  # SQL has no empty list
-        return f"({', '.join(map(_format_value, items))})"
-    except InvalidArgument:
-        raise
+        return _convert_value(_to_builtin(parameter))
     except (TypeError, ValueError, OverflowError) as error:
-        raise InvalidArgument(f"parameter {name} cannot be {short_repr(value)}: {error}") from None
+        raise InvalidArgument(f"parameter {name} cannot be {short_repr(parameter)}: {error}") from None
 
 
-def _format_value(parameter: object) -> str:
-    """Format a literal that keeps its type. As text, a datetime would lose its time of day against a date column."""
-    value = _to_builtin(parameter)
+def _convert_value(value: object) -> Constant:
     if value is None:
-        return "NULL"
+        return "null", None
     if isinstance(value, bool):
-        return str(value)
+        return "boolean", value
+    if isinstance(value, int) and int(value) in _LONG_RANGE:
+        return "integer", int(value)
     if isinstance(value, int | Decimal):
         number = Decimal(value)
         if not number.is_finite() or abs(number.adjusted()) > MAX_DIGITS:
             raise ValueError(f"an exact number must be finite and have at most {MAX_DIGITS} digits")
-        return format_literal(number)
+        return "decimal", format_literal(number)
     if isinstance(value, float):
-        return f"CAST('{float(value)!r}' AS DOUBLE)"
+        return "double", repr(float(value))
     if isinstance(value, str):
-        return format_literal(value.encode().decode())  # refuses surrogates, and ignores a subclass's `__str__`
+        return "text", value.encode().decode()  # refuses surrogates, and ignores a subclass's `__str__`
     if isinstance(value, bytes | bytearray | memoryview):
-        return f"X'{value.hex()}'"
+        return "binary", value.hex()
     if isinstance(value, UUID):
-        return f"UUID '{value}'"
+        return "uuid", str(value)
     if isinstance(value, dt.date | dt.time):
-        return _format_time(value)
+        return _convert_time(value)
     if isinstance(value, Iterable) and not isinstance(value, Mapping):
         raise TypeError("a list must directly follow IN, as in 'id IN ?'")
     raise TypeError("use text, bytes, a number, a boolean, a UUID, a date, a time or None")
@@ -146,11 +174,11 @@ def _convert_datetime64(value: Any) -> dt.date:
     raise ValueError("use a time in the years 1 to 9999, in whole microseconds")
 
 
-def _format_time(value: dt.date | dt.time) -> str:
+def _convert_time(value: dt.date | dt.time) -> Constant:
     if isinstance(value, dt.time):
-        return f"CAST('{value.isoformat()}' AS TIME)"
+        return "time", value.isoformat()
     if not isinstance(value, dt.datetime):
-        return f"DATE '{value.isoformat()}'"
+        return "date", value.isoformat()
     if value.utcoffset() is None:
-        return f"TIMESTAMP_NTZ '{value.isoformat()}'"
-    return f"TIMESTAMP '{value.astimezone(dt.UTC).isoformat()}'"
+        return "timestamp_ntz", value.isoformat()
+    return "timestamp", value.astimezone(dt.UTC).isoformat()

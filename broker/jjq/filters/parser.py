@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from decimal import Decimal
 from fractions import Fraction
-from typing import Any
+from typing import Any, NamedTuple
 
 import pyarrow as pa
 from sqlglot import Dialect, exp
@@ -20,6 +20,7 @@ from jjq.filters.columns import Fields, resolve_column, resolve_comparable
 from jjq.filters.escapes import refuse_unknown_escape
 from jjq.filters.literals import (
     MAX_DIGITS,
+    constant_value,
     convert_literal,
     count_digits,
     in_range,
@@ -29,6 +30,8 @@ from jjq.filters.literals import (
 )
 from jjq.filters.predicates import NEVER, Column, Compare, CompareColumns, IsNull, Junction, OneOf, Predicate, TextMatch
 from jjq.filters.rounding import BothReadings
+from jjq.filters.value_lists import replace_lists, sql_of
+from jjq.model import ValueList, Where
 
 # Each operator's Arrow function, and that of its negation.
 _FUNCTIONS = {
@@ -42,6 +45,7 @@ _FUNCTIONS = {
 _MIRRORED_OPERATORS = {"lt": "gt", "lte": "gte", "gt": "lt", "gte": "lte"}
 _LONG_DIGITS = 20  # of the decimal to which Spark converts a long
 MAX_DEPTH = 20
+_VALUES = "value_list"  # the key of a placeholder's values in its metadata
 _OPERATORS = {
     "L_PAREN", "COMMA", "AND", "OR", "NOT", "IN", "BETWEEN", "FROM", "EQ", "NEQ", "NULLSAFE_EQ", "LT", "LTE", "GT", "GTE",
     "DASH", "PLUS",
@@ -50,17 +54,29 @@ _UNSUPPORTED_TOKENS = {"L_BRACKET", "L_BRACE", "SELECT", "JOIN"}
 _SYNTAX_ADVICE = "use comparisons, BETWEEN, IN, IS NULL, contains(column, 'text'), NOT, AND and OR, and filter the result for the rest"
 
 
+class _Literal(NamedTuple):
+    value: Any  # as from `literal_value`
+    is_bare: bool = True  # it is written without a cast, parentheses or a plus sign
+
+
 def parse(
-    sql: str, fields: Fields, max_characters: int | None, doubled_quotes: bool, strict: bool, exact: bool
+    where: Where, fields: Fields, max_characters: int | None, doubled_quotes: bool, strict: bool, exact: bool
 ) -> Predicate:
     """Parse Spark SQL into a predicate on `fields`. Raises InvalidArgument.
 
     If `max_characters` is None, neither length nor depth is limited. `parse_where` documents the flags.
     """
     dialect = Dialect.get_or_raise("spark")
+    sql = sql_of(where)
+    value_lists = {} if isinstance(where, str) else {f"list{n}": values for n, values in enumerate(where.lists)}
     try:
         if max_characters and len(sql) > max_characters:
-            raise ValueError(f"a filter is limited to {max_characters:,} characters; split it into several reads")
+            raise ValueError(
+                f"a filter is limited to {max_characters:,} characters; shorten it, or in Python write 'id IN ?' and "
+                "pass the list in params"
+            )
+        if value_lists:
+            sql = replace_lists(sql, (f":{name}" for name in value_lists))
         tokens = dialect.tokenize(sql)
         if exact:
             refuse_unknown_escape(sql)
@@ -71,6 +87,8 @@ def parse(
         nodes = dialect.parser().parse_into(exp.Condition, tokens, sql)
         if len(nodes) != 1 or nodes[0] is None:
             raise ValueError("expected one predicate, such as delay > 15")
+        for placeholder in nodes[0].find_all(exp.Placeholder):
+            placeholder.meta[_VALUES] = value_lists.get(placeholder.name)
         predicate = _build_predicate(nodes[0], False, fields)
         if exact and (rounded_literals := _round_to_floats(nodes[0], fields)):
             # The tree now has the rounded literals. Evaluate it too, to detect rows that depend on the rounding.
@@ -130,18 +148,51 @@ def _round_to_floats(root: Any, fields: Fields) -> tuple[str, ...]:
         )
         if has_no_float32_column:
             continue
+        if (value_list := _value_list_of(comparison)) is not None:
+            comparison.expressions[0].meta[_VALUES] = _round_list(value_list, changed_literals)
+            continue
         values = [(node, literal_value(node)) for node in operands if not _is_column(node)]
         doubles = (node.find(exp.Cast) for node, value in values if isinstance(value, float))
         # A literal such as 1e3 is a double unless it is cast to FLOAT, and one double widens all operands.
         if any(cast is None or not cast.is_type("float") for cast in doubles):
             continue
         for node, value in values:
-            if isinstance(value, Decimal | str) and math.isfinite(number := float(value)):
-                nearest_float = pa.scalar(number, pa.float32()).as_py()
-                if nearest_float != number:
-                    node.replace(exp.Literal.string(repr(nearest_float)))
-                    changed_literals.append(str(value))
+            if (rounded_text := _round_to_float(value)) is not None:
+                node.replace(exp.Literal.string(rounded_text))
+                changed_literals.append(str(value))
     return tuple(changed_literals)
+
+
+def _round_list(value_list: ValueList, changed_literals: list[str]) -> ValueList:
+    """Round a list's values as `_round_to_floats` rounds literals, and add those that change to `changed_literals`."""
+    if value_list.get("double"):
+        return value_list
+    rounded_list: dict[str, list[Any]] = {"text": []}
+    for kind, values in value_list.items():
+        for value in values:
+            exact_value = constant_value(kind, value)
+            if (rounded_text := _round_to_float(exact_value)) is None:
+                rounded_list.setdefault(kind, []).append(value)
+            else:
+                rounded_list["text"].append(rounded_text)
+                changed_literals.append(str(exact_value))
+    return rounded_list
+
+
+def _round_to_float(value: object) -> str | None:
+    """Return the text of the nearest 32-bit float, or None if rounding does not change the literal's value."""
+    if not (isinstance(value, Decimal | str) and math.isfinite(number := float(value))):
+        return None
+    nearest_float = pa.scalar(number, pa.float32()).as_py()
+    return None if nearest_float == number else repr(nearest_float)
+
+
+def _value_list_of(node: Any) -> ValueList | None:
+    """Return the values of `column IN (?)`, or None for any other node."""
+    if not (isinstance(node, exp.In) and len(node.expressions) == 1):
+        return None
+    value_list: ValueList | None = node.expressions[0].meta.get(_VALUES)
+    return value_list
 
 
 def _build_predicate(node: Any, negated: bool, fields: Fields) -> Predicate:
@@ -169,8 +220,11 @@ def _build_predicate(node: Any, negated: bool, fields: Fields) -> Predicate:
     if isinstance(node, exp.In) and node.expressions == [exp.Array()]:  # a parameter that is an empty list
         _comparable_column(node.this, fields)  # only checks the column
         return Junction(negated)
+    if (value_list := _value_list_of(node)) is not None:
+        return _build_one_of_list(_comparable_column(node.this, fields), value_list, negated)
     if isinstance(node, exp.In) and node.expressions:
-        return _build_one_of(_comparable_column(node.this, fields), node.expressions, negated, is_in_list=True)
+        literals = list(map(_literal_of, node.expressions))
+        return _build_one_of(_comparable_column(node.this, fields), literals, negated, is_in_list=True)
     if isinstance(node, exp.Contains) and len(list(node.iter_expressions())) == 2:
         column = _comparable_column(node.this, fields)
         text = literal_value(node.expression)
@@ -212,7 +266,9 @@ def _build_comparison(left: Any, operator: str, right: Any, negated: bool, field
             and isinstance(value, Decimal)
             and isinstance(right_value := literal_value(right), Decimal)
         ):
-            _check_digits([(_integer_digits(left), value), (_integer_digits(right), right_value)], 0, 0)
+            _check_digits(
+                [(_integer_digits(_literal_of(left)), value), (_integer_digits(_literal_of(right)), right_value)], 0, 0
+            )
             # Generated SQL compares constants, as in 1 = 1. These are the operators that hold when `compare` returns 0,
             # 1 and -1.
             outcomes = ("eq", "lte", "gte"), ("neq", "gt", "gte"), ("neq", "lt", "lte")
@@ -225,8 +281,8 @@ def _build_comparison(left: Any, operator: str, right: Any, negated: bool, field
     if literal_value(right) is None:
         return NEVER
     if function in ("equal", "not_equal"):
-        return _build_one_of(column, [right], function == "not_equal", is_in_list=False)
-    column, (value,) = _coerce_operands(column, [right], is_in_list=False)
+        return _build_one_of(column, [_literal_of(right)], function == "not_equal", is_in_list=False)
+    column, (value,) = _coerce_operands(column, [_literal_of(right)], is_in_list=False)
     if not isinstance(value, Decimal):
         return Compare(column, function, value)
     # Round the literal to the column's scale in the direction that keeps the result.
@@ -248,13 +304,40 @@ def _compare_columns(left: Column, function: str, right: Column) -> Predicate:
     return CompareColumns(left, function, right)
 
 
-def _build_one_of(column: Column, nodes: Sequence[Any], negated: bool, *, is_in_list: bool) -> Predicate:
-    """Build a test of whether a column equals any literal in `nodes`. `is_in_list` tells `IN (...)` from `=`."""
-    column, values = _coerce_operands(
-        column, [node for node in nodes if literal_value(node) is not None], is_in_list=is_in_list
-    )
+def _literal_of(node: Any) -> _Literal:
+    unsigned_node = node.this if isinstance(node, exp.Neg) else node
+    return _Literal(literal_value(node), isinstance(unsigned_node, exp.Literal))
+
+
+def _build_one_of_list(column: Column, value_list: ValueList, negated: bool) -> Predicate:
+    """Build the test that `_build_one_of` would build from the list's literals."""
+    kinds = {kind for kind, values in value_list.items() if values}
+    if not kinds:
+        return Junction(negated)
+    constants = _convert_in_bulk(value_list, kinds - {"null"}, column.type)
+    if constants is not None:
+        return NEVER if negated and "null" in kinds else OneOf(column, constants, negated)
+    literals = [_Literal(constant_value(kind, value)) for kind, values in value_list.items() for value in values]
+    return _build_one_of(column, literals, negated, is_in_list=True)
+
+
+def _convert_in_bulk(value_list: ValueList, kinds: set[str], column_type: pa.DataType) -> tuple[Any, ...] | None:
+    """Return the constants for a list of text or integers that a column compares as they are, or else None."""
+    if kinds == {"text"} and column_type in (pa.string(), pa.binary()):
+        return tuple(map(str.encode, value_list["text"]))
+    if kinds == {"integer"} and pa.types.is_integer(column_type):
+        numbers = value_list["integer"]
+        if in_range(min(numbers), column_type) and in_range(max(numbers), column_type):
+            return tuple(numbers)
+    return None
+
+
+def _build_one_of(column: Column, literals: Sequence[_Literal], negated: bool, *, is_in_list: bool) -> Predicate:
+    """Build a test of whether a column equals any of the literals. `is_in_list` tells `IN (...)` from `=`."""
+    non_null_literals = [literal for literal in literals if literal.value is not None]
+    column, values = _coerce_operands(column, non_null_literals, is_in_list=is_in_list)
     # In SQL, NOT IN matches no row if the list contains a null.
-    if negated and len(values) < len(nodes):
+    if negated and len(values) < len(literals):
         return NEVER
     if values and isinstance(values[0], Decimal):
         # Drop the numbers that the column's type cannot represent, since no row can equal them.
@@ -264,36 +347,35 @@ def _build_one_of(column: Column, nodes: Sequence[Any], negated: bool, *, is_in_
     return OneOf(column, tuple(values), negated)
 
 
-def _coerce_operands(column: Column, nodes: Sequence[Any], *, is_in_list: bool) -> tuple[Column, list[Any]]:
-    """Return the column and the values of the literal `nodes`, in the type in which Spark compares them.
+def _coerce_operands(column: Column, literals: Sequence[_Literal], *, is_in_list: bool) -> tuple[Column, list[Any]]:
+    """Return the column and the values of the literals, in the type in which Spark compares them.
 
     If any operand is a float or double, all are compared as doubles. `is_in_list` tells `IN (...)` from an operator.
     """
-    values = [convert_literal(literal_value(node), column.type) for node in nodes]
+    values = [convert_literal(literal.value, column.type) for literal in literals]
     if column.type == pa.float64() or any(isinstance(value, float) for value in values):
         return replace(column, type=pa.float64()), [float(value) for value in values]
     if is_number(column.type):
-        literals = [
-            (_integer_digits(node, is_in_list=is_in_list), value) for node, value in zip(nodes, values, strict=True)
-        ]
+        digit_counts = (_integer_digits(literal, is_in_list=is_in_list) for literal in literals)
+        numbers = list(zip(digit_counts, values, strict=True))
         if pa.types.is_decimal(column.type):
-            _check_digits(literals, column.type.precision - column.type.scale, column.type.scale)
+            _check_digits(numbers, column.type.precision - column.type.scale, column.type.scale)
         elif all(in_range(value, pa.int64()) for value in values):
-            _check_digits(literals, _LONG_DIGITS, 0)
+            _check_digits(numbers, _LONG_DIGITS, 0)
         else:  # Spark replaces such a comparison with a constant, even for nulls
             raise ValueError("cannot compare an integer column with a number beyond bigint; filter the result instead")
     return column, values
 
 
-def _integer_digits(node: Any, *, is_in_list: bool = False) -> int:
+def _integer_digits(literal: _Literal, *, is_in_list: bool = False) -> int:
     """Return the most digits before the decimal point that Spark reserves for an exact literal."""
-    value = literal_value(node)
+    value = literal.value
     if not isinstance(value, Decimal):  # text that is read as a long
         return _LONG_DIGITS
     integer_digits, scale = count_digits(value)
     if scale or not in_range(value, pa.int64()):
         return integer_digits
-    if not isinstance(node.this if isinstance(node, exp.Neg) else node, exp.Literal):
+    if not literal.is_bare:
         return _LONG_DIGITS
     # In an IN list, Spark reserves all the digits of the literal's type, which are 10 for an int.
     return integer_digits if not is_in_list else 10 if in_range(value, pa.int32()) else _LONG_DIGITS

@@ -6,6 +6,7 @@ itself and is larger than all other numbers, and the two zeros are equal.
 
 from __future__ import annotations
 
+import bisect
 import functools
 import operator
 from collections.abc import Callable, Sequence
@@ -21,6 +22,8 @@ from jjq.format.statistics import Bounds
 
 _MANY_ROWS = 4096  # with fewer, selecting the remaining rows costs more than testing them all
 _SMALL_SHARE = 0.25  # select the remaining rows only if their share is about this small
+_MANY_CONSTANTS = 4096
+_CONSTANTS_PER_LOOKUP = 8  # Arrow hashes about this many constants in the time of one lookup from Python
 _ORDERINGS: dict[str, Callable[[Any, Any], bool]] = {
     "less": operator.lt,
     "less_equal": operator.le,
@@ -80,13 +83,30 @@ class OneOf:
         values = self.column.values(batch)
         if len(self.constants) == 1:
             return _compare_values("not_equal" if self.negated else "equal", values, self._array[0])
-        if values.type == pa.float64():  # is_in compares bits; adding zero removes the sign of -0.0
+        if len(self.constants) > max(_MANY_CONSTANTS, _CONSTANTS_PER_LOOKUP * len(values)):
+            matches = self._look_up(values)
+        elif values.type == pa.float64():  # is_in compares bits; adding zero removes the sign of -0.0
             matches = pc.is_in(pc.add(values, 0.0), pc.add(self._array, 0.0))
             if any(value != value for value in self.constants):
                 matches = pc.or_(matches, pc.is_nan(values))
         else:
             matches = pc.is_in(values, self._array)
         return pc.and_not(values.is_valid(), matches) if self.negated else matches
+
+    def _look_up(self, values: pa.Array) -> pa.Array:
+        """Mark the values that are constants. Unlike `is_in`, this does not hash all constants for each batch."""
+        constants = self._constant_set
+        return pa.array([value in constants for value in _hashable_values(values, self.column.type)], pa.bool_())
+
+    @cached_property
+    def _constant_set(self) -> frozenset[Any]:
+        is_converted = pa.types.is_temporal(self.column.type) or self.column.type == pa.float64()
+        return frozenset(_hashable_values(self._array, self.column.type) if is_converted else self.constants)
+
+    @cached_property
+    def sorted_constants(self) -> list[Any]:
+        """The constants in order, without NaN."""
+        return sorted(value for value in self.constants if value == value)
 
     @cached_property
     def _array(self) -> pa.Array:
@@ -96,9 +116,26 @@ class OneOf:
         if bounds.nulls == bounds.rows:
             return False
         low, high = self.column.min_max(bounds)
+        if low is None and high is None:  # the rows may have NaN
+            return self.negated or bool(self.constants)
+        constants = self.sorted_constants
+        index = 0 if low is None else bisect.bisect_left(constants, low)
+        has_constant_in_range = index < len(constants) and (high is None or constants[index] <= high)
         if self.negated:
-            return low != high or low not in self.constants
-        return any((low is None or low <= value) and (high is None or value <= high) for value in self.constants)
+            return bool(low != high) or not has_constant_in_range
+        return has_constant_in_range
+
+
+def _hashable_values(array: pa.Array, kind: pa.DataType) -> list[Any]:
+    """Convert an array to Python values that are equal if Spark finds them equal as values of type `kind`."""
+    if pa.types.is_string(kind):
+        array = array.cast(pa.binary())
+    elif pa.types.is_temporal(kind):  # Python lacks some dates
+        array = array.cast(kind).cast(pa.int32() if kind.bit_width == 32 else pa.int64())
+    values: list[Any] = array.to_pylist()
+    if kind == pa.float64():
+        return [value if value == value else "NaN" for value in values]
+    return values
 
 
 @dataclass(frozen=True)

@@ -18,6 +18,7 @@ from jjq.model import Slice
 
 _LOWEST = -(2**63)
 _HIGHEST = 2**63
+_MAX_RANGES = 4096  # of one list; each range becomes a read, so the values of a longer list share ranges
 # The metadata columns. The first ones prune without opening a file.
 _METADATA = ("_topic", "_partition", "_offset", "_timestamp", "_key", "_headers")
 
@@ -176,7 +177,12 @@ def _group_by_partition(slices: Iterable[Slice]) -> dict[int, list[Slice]]:
 def _matching_ranges(predicate: Compare | OneOf, to_int: Callable[[Any], int]) -> list[tuple[int, int]]:
     """Return half-open ranges that contain all matching values."""
     if isinstance(predicate, OneOf):
-        return [(_LOWEST, _HIGHEST)] if predicate.negated else [(n, n + 1) for n in map(to_int, predicate.constants)]
+        if predicate.negated:
+            return [(_LOWEST, _HIGHEST)]
+        constants = predicate.sorted_constants
+        group_size = len(constants) // _MAX_RANGES + 1
+        groups = (constants[start : start + group_size] for start in range(0, len(constants), group_size))
+        return [(to_int(group[0]), to_int(group[-1]) + 1) for group in groups]
     edge = to_int(predicate.constant) + (predicate.function in ("less_equal", "greater"))
     return [(_LOWEST, edge) if predicate.function.startswith("less") else (edge, _HIGHEST)]
 

@@ -20,7 +20,7 @@ from jjq.filters.language import parse_where
 from jjq.filters.pruning import Filter
 from jjq.format.projection import output_schema
 from jjq.history.versions import Change
-from jjq.model import StagedFile
+from jjq.model import StagedFile, Where
 from jjq.plans.blanks import warn_of_lost_nan
 from jjq.plans.copies import RecordScan, filter_of
 from jjq.plans.losses import check_losses
@@ -61,7 +61,7 @@ class Correction:
 
         With `for_new_rows`, the condition cannot use metadata that only the commit assigns, such as offsets.
         """
-        if not isinstance(where, str):
+        if not isinstance(where, Where):
             raise InvalidArgument(f"where must be SQL text, such as 'total > 100', not {type(where).__name__}")
         writable_metadata = () if self.topic.key else tuple(field.name for field in SYSTEM_FIELDS)
         schema = output_schema(self.topic.select(None), writable_metadata if for_new_rows else tuple(METADATA_TYPES))

@@ -15,21 +15,21 @@ from jjq.filters.probe import Probe
 from jjq.filters.pruning import Filter
 from jjq.format.fields import select_field_paths
 from jjq.format.projection import output_schema
-from jjq.model import TableRead
+from jjq.model import TableRead, Where
 from jjq.scans.dividing import divide
 from jjq.scans.scan import Part
 from jjq.scans.source import LogAccess, TableSource
 
 
-def read_filtered(topic: TableSource, request: TableRead, sql: str) -> Iterator[pa.RecordBatch]:
-    """Reads the rows of `request` that match the SQL condition `sql`.
+def read_filtered(topic: TableSource, request: TableRead, condition: Where) -> Iterator[pa.RecordBatch]:
+    """Reads the rows of `request` that match the SQL `condition`.
 
     Empty batches are returned too, so that a broker notices a cancelled read even while no row matches.
     """
     topic = copy.copy(topic)  # another thread may refresh the caller's handle
     stored_fields = {field.name: field for field in output_schema(topic.select(None), tuple(METADATA_TYPES))}
     fields = stored_fields | {field.name: field for field in request.user}
-    predicate = parse_where(sql, fields)
+    predicate = parse_where(condition, fields)
     filter_names = sorted({path[0] for path in column_paths(predicate)})
     names = [*request.user.names, *request.metadata]
     # A predicate is exact only for the request's types, so a column that was widened since cannot be pruned.

@@ -11,6 +11,7 @@ import pyarrow as pa
 from jjq.access import row_keys
 from jjq.access.data_loss import skips_loss
 from jjq.access.topic_log import KeyRead
+from jjq.base.single_columns import unwrap_column
 from jjq.columns import compute as pc
 from jjq.columns.row_bytes import row_bytes
 from jjq.errors import DataLoss, InvalidArgument, SchemaMismatch
@@ -89,6 +90,7 @@ def current_rows(
     It first tries a single round trip, and repeats that if the topic's definition has changed. It falls back to a
     lookup by partition or, if the topic or store does not support that, to a scan.
     """
+    columns = unwrap_column(columns, "columns must be a list of names")
     if isinstance(columns, Iterator):  # each attempt reads the names again
         columns = list(columns)
     while True:

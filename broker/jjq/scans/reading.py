@@ -16,7 +16,7 @@ from jjq.errors import DamagedSegment, DataLoss, TopicDeleted
 from jjq.filters.pruning import intersect, offset_ranges_of
 from jjq.format.projection import output_schema
 from jjq.format.sealed import BATCH_BYTES, rebatch
-from jjq.model import Slice, TableRead
+from jjq.model import Slice, TableRead, Where
 from jjq.scans import erased_keys, latest, past, planning
 from jjq.scans.merging import merge_snapshot_and_tail
 from jjq.scans.scan import Part, Scan
@@ -80,7 +80,7 @@ def read_parts(
     user: pa.Schema,
     metadata: Sequence[str],
     target_bytes: int,
-    where: str | None = None,
+    where: Where | None = None,
 ) -> Iterator[pa.RecordBatch]:
     """Returns the rows of `parts`, in the order of the parts. Each part must be of a different partition."""
     reads = []

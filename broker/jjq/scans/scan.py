@@ -11,19 +11,19 @@ import pyarrow as pa
 from jjq.base.checks import check_list
 from jjq.errors import InvalidArgument
 from jjq.filters.pruning import offset_ranges_of
-from jjq.model import LogPosition, Slice, TablePart
+from jjq.model import LogPosition, Slice, TablePart, Where
 from jjq.scans import latest
 from jjq.scans.source import TableSource
 
 
 def check_selection(
     columns: Any, metadata: Any, partitions: Any, where: object
-) -> tuple[list[str] | None, list[str] | None, list[int] | None, str | None]:
+) -> tuple[list[str] | None, list[str] | None, list[int] | None, Where | None]:
     """Checks the types of a read's arguments. Raises InvalidArgument."""
     columns = None if columns is None else check_list(columns, str, "columns must be a list of names")
     metadata = None if metadata is None else check_list(metadata, str, "metadata must be a list of names")
     partitions = None if partitions is None else check_list(partitions, int, "partitions must be a list of numbers")
-    if where is not None and not isinstance(where, str):
+    if where is not None and not isinstance(where, Where):
         raise InvalidArgument(f"where must be SQL text, such as 'total > 100', not {type(where).__name__}")
     return columns, metadata, partitions, where
 
@@ -38,7 +38,7 @@ class Scan:
     columns: Sequence[str] | None = None
     metadata: Sequence[str] | None = None
     partitions: Sequence[int] | None = None
-    where: str | None = None
+    where: Where | None = None
     current: bool = False  # the last record of each key, instead of all records
     deletes: bool = False  # with `current`, also those that are deletes
     with_base: bool = False  # without `current`, the records follow the rows of the base

@@ -16,6 +16,7 @@ from jjq.access.data_loss import plan_or_raise, plan_skipping_loss, read_skippin
 from jjq.access.offset_translation import check_end_offsets, check_range, resume_at, translate
 from jjq.access.topic_log import TopicLog, TopicReader
 from jjq.access.topic_state import TopicState
+from jjq.base.single_columns import unwrap_column
 from jjq.config import has_bases, has_snapshots
 from jjq.errors import DamagedSegment, DataLoss, JjqError, TopicDeleted
 from jjq.format.sealed import SEALED_BATCH_BYTES
@@ -208,6 +209,7 @@ class TableSource(TopicState):
         return (row := self.successor_row()) is not None and row.keeps_offsets_of(self.id)
 
     def _metadata_of(self, metadata: Sequence[str] | None) -> tuple[str, ...]:
+        metadata = unwrap_column(metadata, "metadata must be a list of names")
         return self.check_metadata(_RAW_METADATA if metadata is None and self.schema is None else metadata or ())
 
     def uses_snapshots(self, *, skip: bool = False) -> bool:

@@ -40,6 +40,7 @@ from jjq.base.checks import check_bool, check_int, check_list, check_number, sho
 from jjq.base.clock import now_us
 from jjq.base.imports import late_import
 from jjq.base.patterns import check_pattern
+from jjq.base.single_columns import unwrap_column
 from jjq.base.suggestions import suggest_keywords
 from jjq.columns.copying import copy_value
 from jjq.columns.definitions import to_schema
@@ -452,9 +453,9 @@ class Store(AsyncClosing, HidesInternals):
         If they come from the topic itself, pass a `read_at` from before reading, so that no later write is undone. A
         relation from `sql` brings its own. If `where` matches nothing, the rows are only appended.
         """
-        where = bind(where, params)
+        bound_where = bind(where, params)
         correction = self._start_correction(name, read_at, rows)
-        condition = EVERY_ROW if where is None else correction.parse(where, for_new_rows=True)
+        condition = EVERY_ROW if bound_where is None else correction.parse(bound_where, for_new_rows=True)
         correction.overwrite(tables_of(correction.topic, rows), condition, key, is_lazy=not is_in_memory(rows))
         return self._open().topic(name)
 
@@ -491,8 +492,8 @@ class Store(AsyncClosing, HidesInternals):
         if not (progress is None or callable(progress)):
             raise InvalidArgument(f"progress must be a function, not {short_repr(progress)}")
         backend = self._open(write=True)
-        name, where, column_names = check_request(name, bind(where, params), columns)
-        steps = backend.redact(name, where, column_names, only_count=False)
+        name, bound_where, column_names = check_request(name, bind(where, params), columns)
+        steps = backend.redact(name, bound_where, column_names, only_count=False)
         outcome = run_steps(steps, progress)
         if outcome.copies:
             _log.warning("%s", describe_copies(outcome.copies))
@@ -933,6 +934,7 @@ class Store(AsyncClosing, HidesInternals):
         """Yields lists of records forever, starting at an `(offset, lineage)` in each partition. Saves no position."""
         if not isinstance(topic, Topic):
             topic = self.topic(topic)
+        columns = unwrap_column(columns, "columns must be a list of names")
         positions = {partition: LogPosition(offset, lineage) for partition, (offset, lineage) in places.items()}
         topic._check_start({partition: position.offset for partition, position in positions.items()})
         return tail_across_corrections(

@@ -10,11 +10,13 @@ from jjq.api.backend import RedactionStep
 from jjq.api.topic import Topic
 from jjq.engine.redaction.run import Redaction, await_pending_transactions
 from jjq.engine.topic_log import find_topic
+from jjq.filters.value_lists import sql_of
+from jjq.model import Where
 from jjq.storage.context import Context
 
 
 def redaction_steps(
-    context: Context, name: str, where: str, columns: list[str] | None, only_count: bool
+    context: Context, name: str, where: Where, columns: list[str] | None, only_count: bool
 ) -> Iterator[RedactionStep]:
     """Checks the request, and returns the steps that carry it out.
 
@@ -27,7 +29,7 @@ def redaction_steps(
             await_pending_transactions(context, find(name), where, columns)
         return Redaction(context, find(name), where, columns).steps(only_count)
 
-    if "_offset" in where.lower():  # in a corrected topic, the same offsets may belong to other records
+    if "_offset" in sql_of(where).lower():  # in a corrected topic, the same offsets may belong to other records
         return start(open_topic)
     first_steps = by_name(open_topic, start)
     if only_count:  # a restart would count the same records again

@@ -33,7 +33,7 @@ from jjq.errors import DamagedSegment, DataLoss, JjqError, StoreError
 from jjq.filters.pruning import intersect
 from jjq.format.projection import output_schema, project
 from jjq.format.sealed import BATCH_BYTES
-from jjq.model import Segment, Slice, is_replaced
+from jjq.model import Segment, Slice, Where, is_replaced
 from jjq.plans.copies import split_by_partition
 from jjq.storage.context import Context
 from jjq.storage.contracts import OffsetRange
@@ -44,7 +44,7 @@ WAIT_S = 600.0  # how long a redaction waits for running maintenance
 _ONE_OUTPUT = {"segment_bytes": 1 << 40}  # repair prefers a copy to its original only if it has all the offsets
 
 
-def await_pending_transactions(context: Context, topic: Topic, where: str, columns: Sequence[str] | None) -> None:
+def await_pending_transactions(context: Context, topic: Topic, where: Where, columns: Sequence[str] | None) -> None:
     """Waits for open Kafka transactions with matching records, which would otherwise appear after the redaction."""
     selection = RedactionSelection(topic, where, columns)
     topic_offsets = functools.cache(topic.offsets)
@@ -64,7 +64,7 @@ def await_pending_transactions(context: Context, topic: Topic, where: str, colum
 class Redaction:
     """Covers the records that exist when it is created. Between its steps, it holds no lock."""
 
-    def __init__(self, context: Context, topic: Topic, where: str, columns: Sequence[str] | None) -> None:
+    def __init__(self, context: Context, topic: Topic, where: Where, columns: Sequence[str] | None) -> None:
         self._context = context
         self._topic = topic
         self._reader = context.reader(topic.id, topic.name)

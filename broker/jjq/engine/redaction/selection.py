@@ -15,14 +15,14 @@ from jjq.decoding.names import SOURCE_COLUMNS
 from jjq.engine.redaction.json_escapes import in_any_spelling
 from jjq.engine.redaction.own_headers import keep_own_headers
 from jjq.errors import InvalidArgument
-from jjq.filters.language import parse_where
+from jjq.filters.language import MAX_REDACTION_CHARACTERS, parse_where
 from jjq.filters.predicates import column_paths
 from jjq.filters.pruning import Filter
 from jjq.format.projection import output_schema
+from jjq.model import Where
 from jjq.plans.moved_offsets import check_offsets_unmoved
 from jjq.plans.preconditions import check_may_change
 
-_MAX_CHARACTERS = 1_000_000  # 25,000 UUIDs
 _METADATA = ("_key", "_headers")
 
 FieldPath = tuple[str, ...]  # a column, and the struct fields within it
@@ -31,11 +31,11 @@ FieldPath = tuple[str, ...]  # a column, and the struct fields within it
 class RedactionSelection:
     """What a redaction erases. Raises InvalidArgument for a topic, condition or column that cannot be redacted."""
 
-    def __init__(self, topic: Topic, where: str, columns: Sequence[str] | None) -> None:
+    def __init__(self, topic: Topic, where: Where, columns: Sequence[str] | None) -> None:
         check_topic(topic)
         self._schema = topic.select(None)
         fields = {field.name: field for field in output_schema(self._schema, tuple(METADATA_TYPES))}
-        predicate = parse_where(where, fields, strict=True, exact=True, max_characters=_MAX_CHARACTERS)
+        predicate = parse_where(where, fields, strict=True, exact=True, max_characters=MAX_REDACTION_CHARACTERS)
         self.filter = Filter(in_any_spelling(predicate), {path[0]: path[0] for path in column_paths(predicate)})
         check_offsets_unmoved(topic.row, self.filter)
         # Without its rows' positions in the source, a pipe would write those rows again.

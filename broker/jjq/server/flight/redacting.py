@@ -13,6 +13,7 @@ from jjq.base.checks import check_bool
 from jjq.errors import InvalidArgument
 from jjq.server.auth.guard import PERMISSION_FOR
 from jjq.server.flight.actions import FlightCall, action
+from jjq.server.flight.filters import unpack_where
 from jjq.server.operations.internals import internals
 
 _REPLY_S = 0.5
@@ -41,7 +42,13 @@ class _Redaction:
 
 @action
 def redact(
-    call: FlightCall, handle: int, name: Any, where: Any, columns: Any = None, only_count: Any = False
+    call: FlightCall,
+    handle: int,
+    name: Any,
+    where: Any,
+    columns: Any = None,
+    only_count: Any = False,
+    lists: Any = None,
 ) -> dict[str, Any]:
     """Start or continue a redaction. Repeat the request until its reply has `copies`."""
     name, where, columns = check_request(name, where, columns)
@@ -49,7 +56,7 @@ def redact(
     def start() -> _Redaction:
         call.caller.require(PERMISSION_FOR["topic.redact"], name)
         is_count = check_bool(only_count, "only_count")
-        steps = internals(call.store).redact(name, where, columns, is_count)
+        steps = internals(call.store).redact(name, unpack_where(where, lists), columns, is_count)
         if not is_count:
             call.caller.audit("topic.redact", name, columns=columns)
         return _Redaction(name, steps)

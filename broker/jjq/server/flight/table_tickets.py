@@ -20,6 +20,7 @@ from jjq.scans.change_feed import check_feed, feed_schema
 from jjq.scans.feed_commits import MAX_PAGE
 from jjq.scans.lookups import current_rows
 from jjq.server.flight.actions import MAX_RANGES, FlightCall, action, check_list, check_strings
+from jjq.server.flight.filters import unpack_where
 from jjq.server.flight.streams import MAX_TARGET_BYTES, check_columns, stream_while_permitted
 from jjq.server.operations.internals import store_failovers
 
@@ -140,6 +141,8 @@ def read(call: FlightCall, ticket: Mapping[str, Any]) -> tuple[pa.Schema, Iterat
         check_feed(topic)
         if not (topic.key and is_range and where is None and all(task.before is None for task in tasks)):
             raise InvalidArgument("`changes` needs a keyed topic, no filter, and parts with one span up to their end")
+    if where is not None:
+        where = unpack_where(where, ticket.get("lists"))
     rows = topic.read_table(
         TableRead(tasks, user_schema, metadata, skip, unfiltered, target_bytes, deletes, where, records, changes)
     )

@@ -50,7 +50,7 @@ from jjq.format.requests import Append
 from jjq.format.statistics import Bounds
 from jjq.history.epochs import TopicLineages
 from jjq.history.failovers import Failover
-from jjq.model import Position, Slice, StagedFile, TopicRow
+from jjq.model import Position, Slice, StagedFile, TopicRow, Where
 from jjq.storage.bucket.object_store import OWNER
 from jjq.storage.bucket.range_cache import CACHE
 from jjq.storage.cluster import Cluster, PipeShare, owner_of
@@ -142,7 +142,9 @@ class Internals(Protocol):
     def topics_named(self, names: Collection[str]) -> list[Topic]:
         """Those of the topics that exist, in one query."""
 
-    def redact(self, name: str, where: str, columns: list[str] | None, only_count: bool) -> Iterator[RedactionStep]: ...
+    def redact(
+        self, name: str, where: Where, columns: list[str] | None, only_count: bool
+    ) -> Iterator[RedactionStep]: ...
     def revert_topic(self, store: Store, name: str, force: bool, authorize: Callable[[TopicRow], object]) -> Topic:
         """`Store.revert_topic`, unless `authorize` raises for the replaced topic."""
 

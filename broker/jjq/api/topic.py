@@ -31,6 +31,7 @@ from jjq.api.handle import HidesInternals
 from jjq.api.options import PushManyOptions, ReadOptions, TableOptions
 from jjq.base.checks import check_bool, check_int, check_version
 from jjq.base.clock import check_seek_time_us, format_iso
+from jjq.base.single_columns import unwrap_column
 from jjq.base.suggestions import check_keywords, suggest_keywords
 from jjq.columns.buffers import Key, key_to_bytes
 from jjq.columns.copying import copy_rows, copy_value
@@ -377,6 +378,7 @@ class Topic(HidesInternals, TableSource, PushTarget):
         """
         end = check_bool(end, "end")
         closed = check_bool(closed, "closed")
+        partitions = unwrap_column(partitions, "partitions must be a list of numbers")
         return self._on_one_topic(lambda: self._log.resolve(self, position, end, partitions, closed))
 
     def plan(
@@ -445,7 +447,7 @@ class Topic(HidesInternals, TableSource, PushTarget):
         columns, metadata, partitions, where = check_selection(
             options.get("columns"), options.get("metadata"), options.get("partitions"), options.get("where")
         )
-        if where is not None:
+        if isinstance(where, str):
             warn_of_unknown_escape(where, self.id)
         where = bind(where, options.get("params"))
         current = check_bool(options.get("latest_by_key", False), "latest_by_key")
@@ -749,8 +751,8 @@ class Topic(HidesInternals, TableSource, PushTarget):
         if options.get("version") is None:
             self.refresh()
         self._warn_of_changes(start, options)
-        options["where"] = bind(options.get("where"), options.pop("params", None))  # the caller may change its values
-        return polars_scan.scan(self.name, self.read, {"start": start, "end": end, **options})
+        where = bind(options.get("where"), options.pop("params", None))  # the caller may change its values
+        return polars_scan.scan(self.name, self.read, {"start": start, "end": end, **options, "where": where})
 
     def __arrow_c_stream__(self, requested_schema: object = None) -> object:
         """pyarrow, Polars and DuckDB accept a topic as a table. Each use is a new `read()` of all records and columns."""

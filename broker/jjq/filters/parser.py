@@ -140,13 +140,13 @@ def _check_quotes(tokens: Sequence[Token], sql: str, fields: Fields, strict: boo
 
 def _round_to_floats(root: Any, fields: Fields) -> tuple[str, ...]:
     """Round the literals that DuckDB compares as 32-bit floats, in place. Return those whose value has changed."""
-    changed_literals = []
+    changed_literals: list[str] = []
     for comparison in list(root.find_all(exp.Predicate)):
         operands = list(comparison.iter_expressions())
         has_no_float32_column = all(
             resolve_column(_column_path(node), fields)[0].type != pa.float32() for node in filter(_is_column, operands)
         )
-        if has_no_float32_column:
+        if has_no_float32_column or _has_empty_list(comparison):
             continue
         if (value_list := _value_list_of(comparison)) is not None:
             comparison.expressions[0].meta[_VALUES] = _round_list(value_list, changed_literals)
@@ -187,6 +187,11 @@ def _round_to_float(value: object) -> str | None:
     return None if nearest_float == number else repr(nearest_float)
 
 
+def _has_empty_list(node: Any) -> bool:
+    """Return whether a node is an IN whose parameter is an empty list."""
+    return isinstance(node, exp.In) and node.expressions == [exp.Array()]
+
+
 def _value_list_of(node: Any) -> ValueList | None:
     """Return the values of `column IN (?)`, or None for any other node."""
     if not (isinstance(node, exp.In) and len(node.expressions) == 1):
@@ -217,7 +222,7 @@ def _build_predicate(node: Any, negated: bool, fields: Fields) -> Predicate:
         low_test = _build_comparison(node.this, "gte", node.args["low"], negated, fields)
         high_test = _build_comparison(node.this, "lte", node.args["high"], negated, fields)
         return Junction(not negated, (low_test, high_test))
-    if isinstance(node, exp.In) and node.expressions == [exp.Array()]:  # a parameter that is an empty list
+    if _has_empty_list(node):
         _comparable_column(node.this, fields)  # only checks the column
         return Junction(negated)
     if (value_list := _value_list_of(node)) is not None:

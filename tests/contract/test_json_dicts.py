@@ -8,10 +8,15 @@ from datetime import date
 from typing import Annotated, Any, NamedTuple
 
 import pandas as pd
+import polars as pl
+import pyarrow as pa
 import pydantic
 import pytest
 
 import jjq
+from jjq import wire
+from jjq.columns.json_bulk import parse_objects
+from jjq.columns.json_rows import JsonRow
 
 DETAILS = {"text": "é", "numbers": [1, 1.0, 2**70], "inner": {"flag": True, "none": None, "json": '{"a": 1}'}}
 
@@ -75,6 +80,9 @@ def test_dict_that_json_would_change_is_refused(store):
         with pytest.raises(jjq.SchemaMismatch) as caught:
             topic.push_many([Event({}), Event(details), Event({})])
         assert caught.value.details["record"] == 1
+    for details in ({"a": (1,)}, {"a": math.nan}):
+        with pytest.raises(jjq.SchemaMismatch):
+            topic.push_table(pd.DataFrame([{"details": details}]))
     for row in (None, "text", Event({}, step=Step({}, {}))):
         with pytest.raises(jjq.SchemaMismatch):
             topic.push(row)
@@ -93,7 +101,7 @@ def test_text_column_takes_dicts_only_once_it_is_declared_so(store):
 @pytest.mark.embedded
 def test_text_that_is_no_json_object_does_not_fit(store):
     topic = store.create_topic("t", schema=Event)
-    topic.push_many([{"details": "[1]"}, {"details": "{"}, {"details": {}, "attempts": ["text"]}])
+    topic.push_table(pa.table({"details": ["[1]", "{", "{}"], "attempts": [None, None, ["text"]]}))
     for record in records_of(topic):
         with pytest.raises(jjq.SchemaMismatch):
             record.to(Event)
@@ -123,13 +131,144 @@ def test_class_that_expects_the_text_still_gets_it(store, column_type):
         assert record.to(kind, pushed_as="dict").details == expected
 
 
-def test_text_of_a_plain_column_stays_text(store):
-    """Release 0.14.0 returned this text, and programs parse it themselves."""
-    schema = {"details": str, "extra": dict, "attempts": list[str], "step": {"name": str, "output": str}}
-    topic = store.create_topic("t", schema=schema)
-    events = [Event(text, {"a": 1}, [text], step=Step("a", text)) for text in ('{"a": 1}', "[1]", "null", "")]
-    topic.push_many([{name: getattr(event, name) for name in schema} for event in events])
-    assert [record.to(Event) for record in records_of(topic)] == events
+def test_text_of_a_plain_column_is_parsed_for_a_dict_field(store):
+    topic = store.create_topic(
+        "t", schema={"details": str, "attempts": list[str], "step": {"name": str, "output": str}}
+    )
+    text = '{"a": 1}'
+    topic.push_many([{"details": text, "attempts": [text], "step": (text, text)}, {"details": "[1]"}])
+    record, wrong_record = records_of(topic)
+    assert record.to(Event) == Event({"a": 1}, attempts=[{"a": 1}], step=Step(text, {"a": 1}))
+    with pytest.raises(jjq.SchemaMismatch):
+        wrong_record.to(Event)
+
+
+def test_copy_of_a_value_is_restored(store):
+    topic = store.create_topic("t", schema=Event)
+    topic.push(Event(DETAILS))
+    (record,) = records_of(topic)
+    assert type(record.value) is dict
+    assert record._replace(value={**record.value, "extra": "{}"}).to(Event) == Event(DETAILS, {})
+
+
+def test_json_columns_are_listed_twice_in_flight_messages():
+    """Clients of release 0.15.0 parse only those columns, and its brokers send them so."""
+    record = jjq.Record("t", 0, 0, 0, None, None, {"id": 1, "details": "{}"})
+    message = wire.encode(wire.pack_records([record], ["details"]))
+    assert json.loads(message)[0][-1] == {"$m": [["id", 1], ["details", None], ["details", "{}"]]}
+    assert wire.unpack_records(wire.decode(message)) == [record]
+
+
+@pytest.mark.parametrize("row_count", [1, 200])
+def test_value_that_is_no_json_object_is_refused(store, row_count):
+    topic = store.create_topic("t", schema=Event)
+    valid_rows = [{"details": '{"a": 1}'}] * (row_count - 1)
+    rows = [{"details": text} for text in ("ping", "", "[1]", '"a"', "1", "{")]
+    rows += [{"attempts": [{}, "ping"]}, {"by_host": {"a": "ping"}}, {"step": {"name": "a", "output": "ping"}}]
+    for row in [*rows, {"details": b"ping"}, Event("ping")]:
+        with pytest.raises(jjq.SchemaMismatch):
+            topic.push(row)
+        with pytest.raises(jjq.SchemaMismatch) as caught:
+            topic.push_many([*valid_rows, row])
+        assert caught.value.details["record"] == row_count - 1
+    for row in [*rows, {"details": 1}, {"details": [1]}, {"details": True}]:
+        with pytest.raises(jjq.SchemaMismatch):
+            topic.push_many([JsonRow(json.dumps(value).encode()) for value in (*valid_rows, row)])
+    with store.producer() as producer, pytest.raises(jjq.SchemaMismatch):
+        producer.push("t", rows[0])
+    assert topic.count() == 0
+    topic.push_many([*valid_rows, {"details": {"value": "ping"}, "extra": "null", "step": ("ping", b"{}")}])
+    assert records_of(topic)[-1].to(Event) == Event({"value": "ping"}, step=Step("ping", {}))
+
+
+@pytest.mark.embedded
+def test_bulk_parser_leaves_text_that_is_no_json_object_to_the_exact_checks(store):
+    schema = store.create_topic("t", schema={"details": dict}).schema
+    assert parse_objects(pa.array([b'{"details": "{}"}']), schema)[0].to_pylist() == ["{}"]
+    assert parse_objects(pa.array([b'{"details": "ping"}']), schema) is None
+
+
+@pytest.mark.parametrize("key", [None, "id"])
+def test_stored_text_that_is_no_json_object_can_be_copied_and_corrected(store, key):
+    topic = store.create_topic("t", schema={"id": int, "details": dict}, key=key)
+    topic.push_table(pd.DataFrame({"id": [1, 2, 3, 4], "details": ["ping", "ping", "ping", {}]}))
+    rows = topic.read(columns=["id", "details"]).read_all()
+    for copy in (rows, rows.to_pylist(), rows.to_pandas()):
+        topic = store.overwrite_topic("t", copy)
+    if key:
+        topic.delete(rows.to_pylist()[0])
+        topic.delete_many([rows.to_pylist()[1]] * 200)
+    else:
+        store.delete_rows("t", "id < 3")
+    assert store.topic("t").read(latest_by_key=bool(key)).read_all()["details"].to_pylist() == ["ping", "{}"]
+
+
+@pytest.mark.embedded
+def test_json_key_with_any_text_can_be_looked_up(store):
+    topic = store.create_topic("t", schema={"details": dict}, key="details")
+    topic.push_table(pa.table({"details": ["ping"]}))
+    assert topic.get("ping") == {"details": "ping"}
+
+
+def test_structs_of_a_frame_are_stored_as_json(store, caplog):
+    details = {"text": "é", "numbers": [1, 2**62], "inner": {"flag": True}}
+    row = {"details": details, "extra": {}, "attempts": [details] * 2, "step": {"name": "a", "output": details}}
+    frame = pl.DataFrame([row, dict.fromkeys(row), row])
+    events = [Event(details, {}, [details] * 2, step=Step("a", details)), Event(None)]
+    store.create_topic("t", schema=Event)
+    topic = store.overwrite_topic("t", frame[:2].with_columns(by_host=None))
+    topic.push_table(frame[:0])
+    topic.push_table(frame[1:], merge_schema=True)
+    topic.push_table(pa.table(frame).slice(1))
+    assert [record.to(Event) for record in records_of(topic)] == [*events, *events[::-1], *events[::-1]]
+    assert not caplog.records
+    with pytest.raises(jjq.SchemaMismatch):
+        topic.push_table(pl.DataFrame([{"details": {"day": date.min}}]))
+
+
+@pytest.mark.embedded
+def test_keys_that_polars_has_filled_in_get_a_warning_whose_advice_works(store, caplog):
+    topic = store.create_topic("t", schema=Event)
+    dicts = [{"a": 1}, {"b": "x"}]
+    rows = [{"details": details} for details in dicts]
+    frame = pl.DataFrame(rows)
+    topic.push_table(frame)
+    (warning,) = caplog.messages
+    assert "push_many" in warning
+    assert "pl.Object" in warning
+    topic.push_many(rows)
+    topic.push_table(pl.DataFrame({"details": pl.Series(dicts, dtype=pl.Object)}))
+    assert [record.to(Event).details for record in records_of(topic)] == [*frame["details"], *dicts, *dicts]
+    assert len(caplog.messages) == 1
+
+
+@pytest.mark.embedded
+def test_frame_of_dicts_is_stored_unchanged_through_an_outdated_handle(store):
+    topic = store.create_topic("t", schema={"details": str})
+    store.alter_topic("t", change_columns={"details": dict})
+    topic.push_table(pd.DataFrame({"details": [{"a": 1}, {"a": 0.5, "b": 2}]}))
+    assert topic.read().read_all()["details"].to_pylist() == ['{"a":1}', '{"a":0.5,"b":2}']
+
+
+@pytest.mark.embedded
+def test_polars_objects_are_stored_by_value(store):
+    topic = store.create_topic("t", schema={"raw": bytes})
+    topic.push_table(pl.DataFrame({"raw": pl.Series([b"a", None], dtype=pl.Object)}))
+    with pytest.raises(jjq.SchemaMismatch):
+        topic.push_table(pl.DataFrame({"raw": pl.Series([object()], dtype=pl.Object)}))
+    assert topic.read().read_all()["raw"].to_pylist() == [b"a", None]
+
+
+@pytest.mark.embedded
+def test_struct_for_a_text_column_gets_advice_that_keeps_its_keys(store):
+    topic = store.create_topic("t", schema={"details": str})
+    frame = pl.DataFrame([{"details": {"a": 1}}])
+    with pytest.raises(jjq.SchemaMismatch, match=r"struct\.json_encode\(\)"):
+        topic.push_table(frame)
+    topic.push_table(frame.with_columns(pl.col("details").struct.json_encode()))
+    store.alter_topic("t", change_columns={"details": dict})
+    topic.push_table(frame)
+    assert [record.to(Event) for record in records_of(topic)] == [Event({"a": 1})] * 2
 
 
 def test_every_consumer_restores_dicts(store):
@@ -161,5 +300,6 @@ def test_converted_column_is_converted_only_in_the_channels_own_dead_letter_topi
         store.alter_topic("t", change_columns={"details": dict})
         topic.push({"details": text})
         channel.reject_many(channel.receive(1, timeout=10))
-    expected_event = Event(DETAILS if is_own_topic else text)
-    assert [record.to(Event) for record in records_of(store.topic("dead"))] == [expected_event] * 2
+    dead_letters = store.topic("dead")
+    assert [record.to(Event) for record in records_of(dead_letters)] == [Event(DETAILS)] * 2
+    assert (b"jjq.json" in (dead_letters.schema.field("details").metadata or {})) == is_own_topic

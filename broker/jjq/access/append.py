@@ -21,7 +21,7 @@ from jjq.base.single_columns import is_frame, unwrap_column
 from jjq.columns.buffers import Key, key_to_bytes
 from jjq.columns.deferral import Delay, defer_all, due_time_us
 from jjq.columns.evolution import merge_schemas
-from jjq.columns.frames import check_arrays, decoded_size, is_pandas, to_table
+from jjq.columns.frames import check_arrays, decoded_size, is_pandas, is_polars, to_table
 from jjq.columns.headers import check_headers
 from jjq.columns.schema import SYSTEM_FIELDS
 from jjq.errors import InvalidArgument, JjqError
@@ -370,12 +370,23 @@ def prepare_table(
     topic: TopicState, data: Any, key: str | None, timestamp: str | None, merge_schema: bool = False
 ) -> pa.Table:
     """Checks the data and converts it to the topic's physical columns."""
-    stamps = None
     if merge_schema:
         topic.refresh_for_write()
     elif is_pandas(data):
         topic.refresh_before_rounding()
-    data = to_table(data, topic.schema)  # once, as a reader cannot be read again
+    # A frame's conversion depends on the schema, so it is repeated for a newer one. A reader cannot be read again.
+    frame = data if is_pandas(data) or is_polars(data) else to_table(data)
+    table: pa.Table = topic.retry_schema(lambda: _convert_frame(topic, frame, key, timestamp, merge_schema))
+    topic.check_size(table.nbytes, topic.config.max_batch_bytes, "the batch")
+    return table
+
+
+def _convert_frame(
+    topic: TopicState, frame: Any, key: str | None, timestamp: str | None, merge_schema: bool
+) -> pa.Table:
+    """Makes one attempt of `prepare_table`, with the schema that the handle has now."""
+    stamps = None
+    data = to_table(frame, topic.schema)
     check_arrays(data.schema.names, data.columns)
     topic.check_size(decoded_size(data), topic.config.max_batch_bytes, "the batch")
     if timestamp is not None:
@@ -384,11 +395,7 @@ def prepare_table(
             raise InvalidArgument(f"timestamp {short_repr(timestamp)} is not a column of the data")
         stamps = data.column(timestamp)
     merged_schema = merge_schemas(topic.schema, data.schema) if merge_schema else None
-    table: pa.Table = topic.retry_schema(
-        lambda: to_physical_table(topic, data, schema=merged_schema, key=key, timestamps=stamps)
-    )
-    topic.check_size(table.nbytes, topic.config.max_batch_bytes, "the batch")
-    return table
+    return to_physical_table(topic, data, schema=merged_schema, key=key, timestamps=stamps)
 
 
 def _commit_requests(

@@ -123,7 +123,7 @@ def _encode_one_by_one(topic: TopicState, keys: Iterable[Any]) -> list[bytes]:
         fields = tuple(topic.schema.field(name).remove_metadata() for name in (*names, DELETED))
         key_format = _key_format(fields, names)
         assert key_format.key_format is not None
-        return [key_format.key_format.key_of_row(row) for row, _size in map(key_format.check, rows)]
+        return [key_format.key_format.key_of_row(row) for row, _size in map(key_format.check_types, rows)]
 
     encoded_keys: list[bytes] = topic.retry_schema(encode)
     return encoded_keys

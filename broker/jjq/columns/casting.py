@@ -95,6 +95,10 @@ def _type_mismatch(source: pa.DataType, target: pa.DataType) -> str | None:
     if is_.is_timestamp(source) and is_.is_timestamp(target) and bool(source.tz) != bool(target.tz):
         change = "add" if target.tz else "remove"
         return f"one has a time zone and the other has none; {change} the time zone first (pandas: dt.tz_localize)"
+    if is_.is_struct(source) and is_text(target):  # Polars would cast a struct to text without its keys
+        return "encode it as JSON text first (Polars: struct.json_encode()), or declare the column as dict"
+    if is_.is_nested(source) and is_text(target):
+        return "encode each value as JSON text first"
     return None if _is_same_family(source, target) else f"cast it to {target} first"
 
 

@@ -12,7 +12,8 @@ import pyarrow as pa
 from jjq.base.single_columns import is_instance_of
 from jjq.columns import compute as pc
 from jjq.columns.coercion import CONVERSION_ERRORS, check_values
-from jjq.columns.json_fields import to_column
+from jjq.columns.json_fields import json_column_names, to_column
+from jjq.columns.json_structs import encode_structs, has_structs_for_json, matching_fields, warn_of_filled_keys
 from jjq.columns.schema import FROM_INDEX, match_names
 from jjq.columns.views import is_view, value_bytes, view_lengths
 from jjq.errors import InvalidArgument, SchemaMismatch
@@ -23,8 +24,34 @@ _log = logging.getLogger("jjq.pushing")
 def to_table(data: object, topic_schema: pa.Schema | None = None) -> pa.Table:
     """Convert record batches, an Arrow C stream or a pandas frame (with its named index levels) to a Table.
 
-    `topic_schema` gives the types for pandas columns of Python objects.
+    `topic_schema` gives the types for columns of Python objects, and the JSON fields whose structs become text.
     """
+    table = _convert_frame(data, topic_schema)
+    if topic_schema is None or not any(map(pa.types.is_nested, table.schema.types)):
+        return table
+    return _with_json_text(table, topic_schema)
+
+
+def _with_json_text(table: pa.Table, topic_schema: pa.Schema) -> pa.Table:
+    """Encode the structs that are meant for JSON fields. Raises SchemaMismatch."""
+    if not json_column_names(topic_schema):
+        return table
+    for index, field in enumerate(matching_fields(table.schema.names, topic_schema)):
+        name = table.schema.names[index]
+        column = table.column(index)
+        if field is None or not has_structs_for_json(column.type, field):
+            continue
+        check_arrays([name], [column])
+        try:
+            chunks = [encode_structs(array, field) for array in column.chunks or [pa.nulls(0, column.type)]]
+        except CONVERSION_ERRORS as error:
+            raise SchemaMismatch(f"column {name!r} takes JSON objects: {error}") from error
+        warn_of_filled_keys(column, field)
+        table = table.set_column(index, name, pa.chunked_array(chunks))
+    return table
+
+
+def _convert_frame(data: object, topic_schema: pa.Schema | None) -> pa.Table:
     if isinstance(data, pa.Table):
         return data
     if isinstance(data, pa.RecordBatch):
@@ -34,6 +61,8 @@ def to_table(data: object, topic_schema: pa.Schema | None = None) -> pa.Table:
     try:
         if is_pandas(data):
             return _from_pandas(data, topic_schema)
+        if is_polars(data):
+            return _from_polars(data, topic_schema)
         if hasattr(data, "__arrow_c_stream__"):
             return pa.table(data)
         if hasattr(data, "__arrow_c_array__"):
@@ -74,6 +103,11 @@ def check_arrays(names: Iterable[str], columns: Iterable[Any]) -> None:
 def is_pandas(data: object) -> bool:
     """Return whether a value is a pandas DataFrame, without importing pandas."""
     return is_instance_of(data, "pandas", "DataFrame")
+
+
+def is_polars(data: object) -> bool:
+    """Return whether a value is a Polars DataFrame, without importing Polars."""
+    return is_instance_of(data, "polars", "DataFrame")
 
 
 def _from_pandas(frame: Any, topic_schema: pa.Schema | None) -> pa.Table:
@@ -120,12 +154,31 @@ def _from_series(series: Any, field: pa.Field | None) -> Any:
         return pa.DictionaryArray.from_arrays(codes, categories, mask=codes < 0)
     if series.dtype != object:
         return pa.Array.from_pandas(series)
-    values = series.to_numpy(na_value=None, copy=True).tolist()
+    return _from_objects(series.to_numpy(na_value=None, copy=True).tolist(), field)
+
+
+def _from_polars(frame: Any, topic_schema: pa.Schema | None) -> pa.Table:
+    """Convert a Polars frame. Polars itself would export a column of Python objects as their memory addresses."""
+    table = pa.table(frame)
+    fields = matching_fields(frame.columns, topic_schema or pa.schema([]))
+    for index, (series, field) in enumerate(zip(frame.get_columns(), fields, strict=True)):
+        if type(series.dtype).__name__ == "Object":
+            try:
+                table = table.set_column(index, series.name, _from_objects(series.to_list(), field))
+            except CONVERSION_ERRORS as error:
+                raise ValueError(f"column {series.name!r}: {error}") from error
+    return table
+
+
+def _from_objects(values: list[Any], field: pa.Field | None) -> Any:
+    """Convert a frame's column of Python objects, to the type of the topic's `field` if they fit it."""
     if field is not None:
         # Values that do not fit may suit a newer or merged schema. If not, the later cast reports them.
         with contextlib.suppress(*CONVERSION_ERRORS):
             return to_column(values, field)
     array = pa.array(values, from_pandas=True)
+    if field is not None and has_structs_for_json(array.type, field):
+        return to_column(values, field)  # raises again; as structs, the dicts would gain keys and change their types
     check_values(_without_nan(values) if pa.types.is_nested(array.type) else values, array.type)
     return array
 

@@ -9,6 +9,8 @@ import pyarrow as pa
 from jjq.columns import compute as pc
 from jjq.columns.buffers import binary_array
 from jjq.columns.iso_times import cast_times
+from jjq.columns.json_checks import check_json_columns
+from jjq.errors import SchemaMismatch
 
 ParseTimes = Callable[[pa.Array, pa.DataType], pa.Array]
 _EMPTY, _NEWLINE = binary_array([b"", b"\n"])
@@ -40,8 +42,12 @@ def parse_objects(texts: pa.Array, schema: pa.Schema, parse_times: ParseTimes = 
             return None
         table.validate(full=True)  # the parser does not check UTF-8
         columns = (array.chunk(0) if array.num_chunks == 1 else array.combine_chunks() for array in table.columns)
-        return [_convert_column(column, field.type, parse_times) for column, field in zip(columns, schema, strict=True)]
-    except (pa.ArrowException, ValueError, OverflowError):
+        arrays = [
+            _convert_column(column, field.type, parse_times) for column, field in zip(columns, schema, strict=True)
+        ]
+        check_json_columns(arrays, schema)
+        return arrays
+    except (pa.ArrowException, ValueError, OverflowError, SchemaMismatch):
         return None
 
 

@@ -21,8 +21,9 @@ from jjq.base.properties import cached_property
 from jjq.columns.coercion import CONVERSION_ERRORS, as_mapping, decimal_rescaler, to_array
 from jjq.columns.declared_key import DELETED, KeyFormat
 from jjq.columns.evolution import with_doubles
+from jjq.columns.json_checks import check_json_row
 from jjq.columns.json_fields import encode_fields, find_json_fields, json_column_names
-from jjq.columns.rows import rows_to_columns
+from jjq.columns.rows import convert_rows
 from jjq.columns.schema import pushed_schema_of
 
 CheckedRow = tuple[Any, ...]  # a copy of a row's values in column order, with times as integers and floats not rounded
@@ -111,13 +112,26 @@ class RowFormat:
 
         The values are copies, and are certain to convert to Arrow. Raises SchemaMismatch.
         """
+        checked_row = self.check_types(row)
+        if self.json_names:
+            # The text of a dict is known to be an object.
+            names = [name for name in self.json_names if not self._has_dict(row, name)]
+            if names:
+                check_json_row(checked_row[0], self.schema, names)
+        return checked_row
+
+    def _has_dict(self, row: Any, name: str) -> bool:
+        return type(row) is dict and type(row.get(name)) is dict and pa.types.is_string(self.types[name])
+
+    def check_types(self, row: Any) -> tuple[CheckedRow, int]:
+        """Does the same as `check`, but accepts any text in a JSON field."""
         try:
             return self._check(row if type(row) is dict else as_mapping(row))
         except CONVERSION_ERRORS:
             pass  # the general conversion accepts the row or explains the problem
-        columns = rows_to_columns([row], self.schema)
+        columns = convert_rows([row], self.schema)
         # Keep floats unrounded, because a newer schema may have widened their column to double.
-        exact_columns = rows_to_columns([row], self._unrounded_schema) if self.has_float32 else columns
+        exact_columns = convert_rows([row], self._unrounded_schema) if self.has_float32 else columns
         if self.key_format is not None:
             _, exact_columns = self.key_format.apply(exact_columns)
         values = tuple(_to_row_value(column[0]) for column in exact_columns)

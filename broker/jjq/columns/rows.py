@@ -13,6 +13,7 @@ import pyarrow as pa
 from jjq.base.checks import short_repr
 from jjq.base.single_columns import is_frame
 from jjq.columns.coercion import CONVERSION_ERRORS, all_of_type, as_mapping
+from jjq.columns.json_checks import check_json_columns
 from jjq.columns.json_fields import to_column
 from jjq.columns.json_rows import JsonRow, columns_from_json, parse_row
 from jjq.columns.schema import match_names, unknown_columns_error
@@ -36,6 +37,13 @@ def rows_to_table(rows: Sequence[Any], schema: pa.Schema) -> pa.Table:
 
 
 def rows_to_columns(rows: Sequence[Any], schema: pa.Schema) -> list[Any]:
+    """Convert pushed rows to one array for each column of the schema, and check the text in their JSON fields."""
+    columns = convert_rows(rows, schema)
+    check_json_columns(columns, schema)
+    return columns
+
+
+def convert_rows(rows: Sequence[Any], schema: pa.Schema) -> list[Any]:
     """Convert rows to one array for each column of the schema. Columns too large for one array are chunked."""
     if rows and type(rows[0]) is JsonRow:
         if (json_columns := columns_from_json(rows, schema)) is not None:

@@ -14,9 +14,9 @@ from jjq.base.clock import format_iso
 from jjq.columns import compute as pc
 from jjq.columns.coercion import as_mapping
 from jjq.columns.declared_key import DELETED
-from jjq.columns.frames import is_pandas, to_table
+from jjq.columns.frames import is_pandas, is_polars, to_table
 from jjq.columns.headers import check_headers, headers_array
-from jjq.columns.rows import rows_to_table
+from jjq.columns.rows import convert_rows
 from jjq.columns.schema import METADATA_TYPES, match_names
 from jjq.errors import InvalidArgument, SchemaMismatch
 from jjq.plans.copies import split_by_partition
@@ -38,15 +38,14 @@ def tables_of(topic: Topic, rows: Any) -> Iterator[pa.Table]:
         elif rows:
             yield _table_from_list(rows, topic.schema)
     elif isinstance(rows, pa.RecordBatchReader):
-        yield from map(to_table, rows)
+        yield from (to_table(batch, topic.schema) for batch in rows)
     else:
         yield to_table(rows, topic.schema)
 
 
 def is_in_memory(rows: Any) -> bool:
     """Whether the rows are complete, so that converting them cannot read a topic."""
-    is_polars = (type(rows).__module__.partition(".")[0], type(rows).__name__) == ("polars", "DataFrame")
-    return isinstance(rows, list | tuple | pa.Table | pa.RecordBatch) or is_polars or is_pandas(rows)
+    return isinstance(rows, list | tuple | pa.Table | pa.RecordBatch) or is_polars(rows) or is_pandas(rows)
 
 
 def _table_from_list(rows: list[Any], schema: pa.Schema) -> pa.Table:
@@ -55,7 +54,9 @@ def _table_from_list(rows: list[Any], schema: pa.Schema) -> pa.Table:
     metadata = [pa.field(name, kind) for name, kind in METADATA_TYPES.items() if name in given_names]
     if "_headers" in given_names:
         rows = list(map(_with_stored_headers, rows))
-    table = rows_to_table(rows, pa.schema([*schema, *metadata]))
+    full_schema = pa.schema([*schema, *metadata])
+    # The rows may have been read from the topic, so their JSON fields may hold any text.
+    table = pa.Table.from_arrays(convert_rows(rows, full_schema), schema=full_schema)
     matched_names = match_names(list(given_names), table.schema.names)
     return table.select([name for name in table.schema.names if name in matched_names])
 

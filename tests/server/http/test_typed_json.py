@@ -52,3 +52,16 @@ def test_an_object_fills_a_map_with_integer_keys(front: RunningServer) -> None:
         response = front.client.post("/api/topics/t/records", json={"value": {"m": {key: "a"}}})
         assert response.status_code // 100 == (2 if accepted else 4)
     assert topic.read().read_all().to_pylist() == [{"m": [(-7, "a")]}]
+
+
+def test_json_column_takes_only_objects(front):
+    topic = front.store.create_topic("events", schema={"data": dict})
+    for data in ("ping", 1, [1], True):
+        assert front.code("POST", "/api/topics/events/value", json={"data": data})[1] == "schema_mismatch"
+        assert (
+            front.code("POST", "/api/topics/events/records", json={"records": [{"value": {"data": data}}]})[1]
+            == "schema_mismatch"
+        )
+    for data in ({"a": 1}, '{"a":1}', None):
+        front.json("POST", "/api/topics/events/value", json={"data": data})
+    assert topic.read().read_all()["data"].to_pylist() == ['{"a":1}', '{"a":1}', None]

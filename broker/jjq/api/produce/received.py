@@ -166,7 +166,8 @@ def rows_request(
         names = row_format.types
         if any(type(row) is not list or len(row) != len(names) for row in values):
             raise InvalidArgument(f"topic {topic.name!r} has a schema, so a row must be a list of its columns' values")
-        checked_rows = [row_format.check(dict(zip(names, row, strict=True))) for row in values]
+        # Clients check JSON text. Refusing an older client's row here would also fail the rows that it sent with it.
+        checked_rows = [row_format.check_types(dict(zip(names, row, strict=True))) for row in values]
         request = checked_request(row_format, checked_rows, keys, headers, stamps=None)
         if request.size > min(topic._record_bytes, max_record_bytes):
             # The size is an upper bound; this check is exact.

@@ -22,7 +22,15 @@ from jjq.model import TAKE_BYTES, LogPosition, Record
 from jjq.server.flight.actions import FlightCall, action, check_strings
 from jjq.server.flight.sessions import envelope
 from jjq.server.memory import SMALL_BYTES
-from jjq.server.operations.internals import EngineSubscriber, Fetcher, LiveRecords, Wait, internals, wait_for_records
+from jjq.server.operations.internals import (
+    EngineSubscriber,
+    Fetcher,
+    LiveRecords,
+    Wait,
+    internals,
+    json_names_of,
+    wait_for_records,
+)
 from jjq.server.operations.limits import MAX_RECORDS, RESPONSE_BYTES, check_limit, response_bytes
 
 LONGEST_WAIT_S = 30.0
@@ -150,7 +158,8 @@ def peek(call: FlightCall, handle: int, subscriber: Any, timeout: Any = 0, place
 
 def _take_one(consumer: Subscriber, take: Any) -> dict[str, Any]:
     record: Record | None = take(consumer)
-    return {"records": wire.pack_records([] if record is None else [record]), "skipped": consumer.skipped}
+    records = [] if record is None else [record]
+    return {"records": wire.pack_records(records, json_names_of(consumer.topic)), "skipped": consumer.skipped}
 
 
 @action
@@ -182,7 +191,7 @@ def poll(
     epoch = consumer.begin_live() if may_be_live else None
     if (encoded := replies.get(key := (skipped, positions, consumer.seeks, epoch))) is None:
         reply = {
-            "records": wire.pack_records(records),
+            "records": wire.pack_records(records, json_names_of(consumer.topic)),
             "skipped": skipped,
             "places": positions,
             "seeks": consumer.seeks,
@@ -209,9 +218,10 @@ def deliver_live(call: FlightCall, request: bytes) -> bytes:
         call.caller.authorize("subscriber.use", consumer.topic.name)  # after the wait, during which tokens can change
     except JjqError:
         return wire.NOT_LIVE
+    json_names = json_names_of(consumer.topic)
     # Each batch is encoded once, and its other subscribers reuse the bytes.
     encoded = (
-        batch.encoded_replies.get("live") or batch.encoded_replies.setdefault("live", wire.pack_live(batch))
+        batch.encoded_replies.get("live") or batch.encoded_replies.setdefault("live", wire.pack_live(batch, json_names))
         for batch in batches
     )
     return b"".join([wire.RESULT, *encoded])
@@ -316,7 +326,7 @@ def follow(
         call.caller.authorize("read", follower.topic.name)  # the handle's topic may differ from the request's
         records = wait_for_records(follower.take, seconds, follower.listener) or []
     return {
-        "records": wire.pack_records(records),
+        "records": wire.pack_records(records, json_names_of(follower.topic)),
         "places": [[partition, *position] for partition, position in follower.fetcher.positions().items()],
     }
 

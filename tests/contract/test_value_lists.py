@@ -63,6 +63,8 @@ def test_generated_lists_match_as_their_literals_do(monkeypatch):
         rows = pa.record_batch({"x": pa.array([*column_values, None], kind)})
         lists = [choices.choices(column_values, k=choices.randrange(4)) for _ in range(2)]
         lists[0] += choices.choices(choices.choice([[None], OTHER_VALUES, ALL_VALUES]), k=choices.randrange(3))
+        if choices.random() < 0.05:
+            lists[0] = IDS[:2]
         condition = choices.choice(["x IN ? OR x NOT IN ?", "NOT (x IN ?) AND NOT x IN ?", "x IN $2 AND x IN $1"])
         exact = choices.random() < 0.5
         expected_matches = matches_of(bind(condition, lists), rows, exact)

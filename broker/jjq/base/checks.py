@@ -11,7 +11,6 @@ from datetime import timedelta
 from typing import Any, TypeVar
 from weakref import WeakSet
 
-from jjq.base.single_columns import unwrap_column
 from jjq.base.urls import hide_passwords
 from jjq.errors import InvalidArgument
 
@@ -88,7 +87,10 @@ def check_list(iterable: object, kind: type[T], expectation: str) -> list[T]:
 
     A frame, series or array of one column stands for its values.
     """
-    iterable = unwrap_column(iterable, expectation)
+    if type(iterable) is not list:
+        from jjq.base.single_columns import unwrap_column  # `import jjq` does not need it
+
+        iterable = unwrap_column(iterable, expectation)
     if not isinstance(iterable, Iterable) or isinstance(iterable, (str, bytes, Mapping)):
         raise InvalidArgument(f"{expectation}, not one {type(iterable).__name__}")
     elements = list(iterable)

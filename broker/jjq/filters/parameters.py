@@ -113,6 +113,8 @@ def _to_constant(name: str, parameter: object) -> Constant:
         return "integer", parameter
     if type(parameter) is str and parameter.isascii():
         return "text", parameter
+    if type(parameter) is UUID:
+        return "uuid", str(parameter)
     try:
         return _convert_value(_to_builtin(parameter))
     except (TypeError, ValueError, OverflowError) as error:

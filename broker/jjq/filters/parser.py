@@ -327,9 +327,11 @@ def _build_one_of_list(column: Column, value_list: ValueList, negated: bool) -> 
 
 
 def _convert_in_bulk(value_list: ValueList, kinds: set[str], column_type: pa.DataType) -> tuple[Any, ...] | None:
-    """Return the constants for a list of text or integers that a column compares as they are, or else None."""
+    """Return the constants for a list of text, UUIDs or integers that a column compares as they are, or else None."""
     if kinds == {"text"} and column_type in (pa.string(), pa.binary()):
         return tuple(map(str.encode, value_list["text"]))
+    if kinds == {"uuid"} and column_type == pa.string():
+        return tuple(map(str.encode, value_list["uuid"]))
     if kinds == {"integer"} and pa.types.is_integer(column_type):
         numbers = value_list["integer"]
         if in_range(min(numbers), column_type) and in_range(max(numbers), column_type):
@@ -389,7 +391,8 @@ def _integer_digits(literal: _Literal, *, is_in_list: bool = False) -> int:
 def _check_digits(literals: Sequence[tuple[int, Decimal]], integer_digits: int, scale: int) -> None:
     """Refuse a comparison whose common type would exceed 38 digits, because Spark rounds its operands."""
     max_scale = MAX_DIGITS - max([integer_digits, *(digit_count for digit_count, _ in literals)])
-    if scale > max_scale or any((Fraction(value) * 10**max_scale).denominator != 1 for _, value in literals):
+    finer_values = (value for _, value in literals if count_digits(value)[1] > max_scale)
+    if scale > max_scale or any((Fraction(value) * 10**max_scale).denominator != 1 for value in finer_values):
         raise ValueError(
             f"the comparison needs more than {MAX_DIGITS} digits, so Spark would round it; filter the result instead"
         )

@@ -185,13 +185,14 @@ def poll(
         records = consumer.poll(limit, seconds, max_bytes=response_bytes(max_bytes))
     skipped = consumer.skipped
     positions = tuple((partition, *position) for partition, position in consumer.polled().items())
+    json_names = json_names_of(consumer.topic)  # its first call lets other threads run, so it precedes the check below
     # Subscribers that receive the same live records share one encoded reply.
     replies = records.encoded_replies if isinstance(records, LiveRecords) else {}
     may_be_live = seconds and "is_ahead" in envelope.get({}) and (len(records) < limit or limit == 1)
     epoch = consumer.begin_live() if may_be_live else None
     if (encoded := replies.get(key := (skipped, positions, consumer.seeks, epoch))) is None:
         reply = {
-            "records": wire.pack_records(records, json_names_of(consumer.topic)),
+            "records": wire.pack_records(records, json_names),
             "skipped": skipped,
             "places": positions,
             "seeks": consumer.seeks,

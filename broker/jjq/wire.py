@@ -10,7 +10,8 @@ from __future__ import annotations
 import codecs
 import json
 import struct
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
@@ -21,6 +22,7 @@ import pyarrow as pa
 from jjq import errors
 from jjq.base.checks import short_repr
 from jjq.base.offset_ranges import ranges_after
+from jjq.classes.json_dicts import RowWithJson, with_json_names
 from jjq.errors import InvalidArgument, JjqError
 from jjq.model import ChannelRow, Record, Slice
 
@@ -137,7 +139,7 @@ def decode(data: bytes | pa.Buffer) -> Any:
             case "$u":
                 return tuple(value)
             case "$m":
-                return dict(value)
+                return _unwrap_mapping(value)
         return json_object
 
     try:
@@ -222,23 +224,30 @@ def wrap_value(value: Any) -> Any:
     return value
 
 
-def _wrap_row(row: dict[str, Any], json_names: Collection[str]) -> Any:
+def _wrap_row(row: dict[str, Any]) -> Any:
     """Wraps a record's value. A column that has JSON fields is listed twice, first with null.
 
-    Clients of release 0.15.0 parse only the text of such columns. All others just keep the last value of the key.
+    Released clients accept no further member in a record or a mapping, but keep the last value of a repeated key.
     """
-    if not json_names:
+    if not isinstance(row, RowWithJson):
         return wrap_value(row)
     pairs = []
     for name, value in row.items():
-        if name in json_names:
+        if name in row.json_names:
             pairs.append([name, None])
         pairs.append([name, wrap_value(value)])
     return {"$m": pairs}
 
 
-def pack_records(records: Sequence[Record], json_names: Collection[str] = ()) -> list[Any]:
-    """Converts records of one topic for `encode`. `json_names` are the topic's columns that have JSON fields."""
+def _unwrap_mapping(pairs: Sequence[Any]) -> dict[Any, Any]:
+    mapping = dict(pairs)
+    if len(mapping) == len(pairs):
+        return mapping
+    name_counts = Counter(name for name, _ in pairs)
+    return with_json_names(mapping, [name for name, count in name_counts.items() if count > 1])
+
+
+def pack_records(records: Sequence[Record]) -> list[Any]:
     return [
         [
             record.topic,
@@ -247,7 +256,7 @@ def pack_records(records: Sequence[Record], json_names: Collection[str] = ()) ->
             record.timestamp,
             record.key,
             record.headers,
-            _wrap_row(record.value, json_names) if isinstance(record.value, dict) else record.value,
+            _wrap_row(record.value) if isinstance(record.value, dict) else record.value,
         ]
         for record in records
     ]
@@ -262,9 +271,9 @@ def unpack_records(rows: Sequence[Any]) -> list[Record]:
     ]
 
 
-def pack_live(records: Sequence[Record], json_names: Collection[str] = ()) -> bytes:
+def pack_live(records: Sequence[Record]) -> bytes:
     """Encodes one batch of a live delivery. Any number of these can be concatenated."""
-    data = encode(pack_records(records, json_names))
+    data = encode(pack_records(records))
     return len(data).to_bytes(4, "little") + data
 
 

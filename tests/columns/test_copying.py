@@ -1,18 +1,22 @@
 """A copied argument converts as its original does, and shares nothing that its caller can change."""
 
+import array
 import collections
 import copy
 import dataclasses
 import random
+import threading
 import types
 
 import numpy as np
 import pyarrow as pa
 import pydantic
 import pytest
+from starlette.datastructures import MutableHeaders
 
 import jjq
 from jjq.columns.copying import copy_row, copy_rows, copy_value
+from jjq.columns.headers import check_headers
 from jjq.columns.json_fields import json_field
 from jjq.columns.rows import rows_to_columns
 
@@ -26,6 +30,7 @@ class Slotted:
 
 class Model(pydantic.BaseModel):
     items: list
+    _lock = pydantic.PrivateAttr(default_factory=threading.Lock)
 
 
 class SparkRow(tuple):  # noqa: SLOT001 - Spark keeps the names in each row
@@ -48,6 +53,15 @@ CONTAINERS = [
     Slotted,
     SparkRow.of,
 ]
+SEQUENCES = [
+    list,
+    np.array,
+    collections.deque,
+    collections.UserList,
+    lambda numbers: list(np.array(numbers)),
+    lambda numbers: array.array("q", numbers),
+    lambda numbers: memoryview(array.array("q", numbers)),
+]
 INTEGERS = pa.list_(pa.int64())
 FIELDS = [
     json_field("value"),
@@ -69,7 +83,7 @@ def converted(row, field):
 def test_copy_converts_as_its_original_did(field):
     chance = random.Random(0)
     for container in CONTAINERS:
-        for kind in (list, np.array, collections.deque):
+        for kind in SEQUENCES:
             items = kind(chance.sample(range(100), 3))
             row = {"value": container(items)}
             expected = converted(row, field)
@@ -84,6 +98,18 @@ def test_rows_of_any_class_are_copied():
     copied_rows = copy_rows(rows)
     items.append(2)
     assert copied_rows == [{"items": [1]}] * 3
+
+
+def test_repeated_headers_and_the_order_of_a_set_are_kept():
+    headers = MutableHeaders(raw=[(b"via", b"a"), (b"via", b"b")])
+    numbers = set(range(1000))
+    numbers -= set(range(1000)) - {7, 500, 64}
+    order = list(numbers)
+    copied_headers, copied_numbers = copy_value([headers, numbers])
+    headers["via"] = "c"
+    numbers.clear()
+    assert check_headers(copied_headers) == [("via", b"a"), ("via", b"b")]
+    assert list(copied_numbers) == order
 
 
 def test_values_that_cannot_be_copied_are_left_for_the_call():

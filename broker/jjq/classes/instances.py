@@ -30,7 +30,7 @@ from jjq.classes.constructors import (
     type_family,
     warn_once,
 )
-from jjq.classes.json_dicts import has_text, json_depth, parse_json
+from jjq.classes.json_dicts import has_text, json_depth, json_names_of, mark_structs, parse_json, with_json_names
 from jjq.errors import InvalidArgument, SchemaMismatch
 
 _UNIONS = (typing.Union, UnionType)
@@ -58,6 +58,9 @@ def to_instance(kind: Any, value: Any, subject: str, pushed_as: str | None = Non
     if value.get("_deleted"):
         raise SchemaMismatch(f"{subject} is a deletion; check record.value['_deleted'] first")
     row = {name: cell for name, cell in value.items() if name != "_deleted"}
+    if json_names := json_names_of(value):
+        row |= {name: mark_structs(row[name]) for name in json_names if name in row}
+        row = with_json_names(row, json_names)
     token = PUSHED_AS.set(pushed_as)
     try:
         return _convert_value(kind, row)
@@ -173,7 +176,7 @@ def _convert_value(kind: Any, value: Any, exact: bool = False) -> Any:
 
 def _convert_row(kind: Any, fields: Mapping[str, _Field], row: FieldValues, exact: bool) -> Any:
     """Converts a row or struct to an instance of the record class `kind`."""
-    json_depths = _json_depths(kind)
+    json_depths = _json_depths(kind) if json_names_of(row) else {}
     build_values = functools.partial(_field_values, kind, fields, row, exact)
     if issubclass(kind, dict | tuple):
         return kind(**build_values(json_depths))
@@ -299,7 +302,7 @@ def _field_values(
             if column is not None and not (candidates and column in fields):
                 extra_values.pop(column, None)
                 candidate = _value_at_path(row[column], nested_path)
-                if name in json_depths:
+                if name in json_depths and column in json_names_of(row):
                     candidate = parse_json(candidate, json_depths[name])
                 candidates.append(candidate)
         if not candidates and not field.has_default:

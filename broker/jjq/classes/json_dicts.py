@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import typing
-from collections.abc import Mapping, MutableMapping, Sequence
+from collections.abc import Collection, Mapping, MutableMapping, Sequence
 from types import NoneType, UnionType
 from typing import Annotated, Any
 
@@ -17,7 +17,28 @@ _MAX_STEPS = 60  # an alias can refer to itself
 
 
 class RowWithJson(dict[str, Any]):
-    """Only pickles of records from release 0.15.0 name this class."""
+    """A record's value that knows which of its columns have JSON fields. `Record.to` parses no other text."""
+
+    json_names: Collection[str] = ()
+
+
+def with_json_names(row: Mapping[str, Any], json_names: Collection[str]) -> RowWithJson:
+    marked_row = RowWithJson(row)
+    marked_row.json_names = json_names
+    return marked_row
+
+
+def json_names_of(row: object) -> Collection[str]:
+    return row.json_names if isinstance(row, RowWithJson) else ()
+
+
+def mark_structs(value: Any) -> Any:
+    """Copies the value of a column that has JSON fields, so that the fields of its structs may be parsed too."""
+    if isinstance(value, dict):
+        return with_json_names({name: mark_structs(member) for name, member in value.items()}, tuple(value))
+    if isinstance(value, list | tuple):
+        return type(value)(map(mark_structs, value))
+    return value
 
 
 def is_json_dict(hint: Any) -> bool:
@@ -58,7 +79,7 @@ def json_depth(hint: Any) -> int | None:
 def parse_json(value: Any, depth: int) -> Any:
     """Parses the text that lies `depth` lists and maps deep in a stored value. Raises ValueError."""
     if depth == 0:
-        return parse_object(value) if isinstance(value, str) else value
+        return _parse_object(value) if isinstance(value, str) else value
     if not isinstance(value, list):
         return value
     if value and isinstance(value[0], tuple):  # the entries of a map
@@ -74,8 +95,7 @@ def has_text(value: Any, depth: int) -> bool:
     return isinstance(items, list | tuple) and any(has_text(item, depth - 1) for item in items)
 
 
-def parse_object(text: str) -> dict[str, Any] | None:
-    """Parses the text of a JSON object, or of null. Raises ValueError for any other text."""
+def _parse_object(text: str) -> dict[str, Any] | None:
     with contextlib.suppress(ValueError, RecursionError):
         value = json.loads(text)
         if isinstance(value, dict | None):

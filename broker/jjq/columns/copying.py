@@ -6,10 +6,13 @@ of unknown classes are not copied, since reading them could block.
 
 from __future__ import annotations
 
+import array
+import contextlib
 import copy
 import dataclasses
-from collections import deque
-from collections.abc import KeysView, Mapping, ValuesView
+import functools
+from collections import UserList, deque
+from collections.abc import Callable, KeysView, Mapping, ValuesView
 from datetime import date, datetime, timedelta
 from decimal import Decimal
 from types import NoneType
@@ -28,7 +31,7 @@ def copy_value(value: Value) -> Value:
     """Returns a deep copy, or the value itself if it cannot be copied."""
     try:
         return cast(Value, _copy(value))
-    except Exception:  # noqa: BLE001 - such as a list that contains itself, which the call then refuses
+    except RecursionError:  # such as a list that contains itself, which the call then refuses
         return value
 
 
@@ -48,29 +51,68 @@ def copy_rows(rows: Value) -> Value:
 
 
 def _copy(value: Any) -> Any:
-    kind = type(value)
-    if kind in _IMMUTABLE_TYPES:
-        return value
-    if kind is dict and _IMMUTABLE_TYPES.issuperset(map(type, value.values())):
-        return value.copy()
-    if isinstance(value, list):
-        return list(value) if _IMMUTABLE_TYPES.issuperset(map(type, value)) else list(map(_copy, value))
-    if isinstance(value, Mapping):
-        return {key: _copy(item) for key, item in value.items()}
-    if isinstance(value, tuple):
-        return _copy_tuple(value)
-    if isinstance(value, deque):
-        return deque(map(_copy, value))
-    if isinstance(value, (KeysView, ValuesView)):
-        return dict(enumerate(map(_copy, value))).values()
-    if kind is memoryview:
-        return memoryview(value.tobytes())
-    if isinstance(value, (bytearray, set)):
-        return value.copy()
-    is_array = kind.__module__.partition(".")[0] in _ARRAY_PACKAGES
-    if is_array or dataclasses.is_dataclass(kind) or hasattr(kind, "model_fields"):
+    kind: Any = type(value)
+    copier = None if kind in _IMMUTABLE_TYPES else _find_copier(kind)
+    return value if copier is None else copier(value)
+
+
+@functools.lru_cache(1024)
+def _find_copier(kind: type) -> Callable[[Any], Any] | None:
+    """Returns the function that copies the values of a class, or None if they are left as they are."""
+    for base, copier in _COPIERS.items():
+        if issubclass(kind, base):
+            return copier
+    if dataclasses.is_dataclass(kind) or hasattr(kind, "model_fields"):
+        return _copy_object
+    is_array = kind.__module__.partition(".")[0] in _ARRAY_PACKAGES and hasattr(kind, "__setitem__")
+    return _copy_if_possible if is_array else None
+
+
+def _copy_list(items: Any) -> list[Any]:
+    kinds = set(map(type, items)) - _IMMUTABLE_TYPES
+    return list(map(_copy, items)) if any(map(_find_copier, kinds)) else list(items)
+
+
+def _copy_mapping(mapping: Any) -> Any:
+    if type(mapping) is dict and _IMMUTABLE_TYPES.issuperset(map(type, mapping.values())):
+        return mapping.copy()
+    items = list(mapping.items())
+    copied_mapping = {key: _copy(item) for key, item in items}
+    has_repeated_keys = len(copied_mapping) < len(items)  # as the headers of a request may
+    return _copy_if_possible(mapping) if has_repeated_keys else copied_mapping
+
+
+def _copy_unordered(items: Any) -> ValuesView[Any]:
+    """Copies a set or a dict's values in their order, which another set might not have."""
+    return dict(enumerate(_copy_list(items))).values()
+
+
+def _copy_view(view: memoryview) -> memoryview:
+    with contextlib.suppress(TypeError, ValueError):  # it was released, or has a format that Python cannot rebuild
+        return memoryview(view.tobytes()).cast(cast(Any, view.format), view.shape or ())
+    return view
+
+
+def _copy_object(instance: Any) -> Any:
+    """Copies a dataclass or a pydantic model, without running its validators or setters."""
+    copied_instance = copy.copy(instance)
+    attributes = getattr(copied_instance, "__dict__", {})
+    attributes.update(_copy_mapping(attributes))
+    extra_fields = getattr(copied_instance, "__pydantic_extra__", None)
+    if extra_fields:
+        extra_fields.update(_copy_mapping(extra_fields))
+    for name in getattr(instance, "__dataclass_fields__", ()):
+        if name not in attributes and hasattr(type(instance), "__slots__") and hasattr(instance, name):
+            with contextlib.suppress(AttributeError):  # a class variable
+                object.__setattr__(copied_instance, name, _copy(getattr(instance, name)))
+    return copied_instance
+
+
+def _copy_if_possible(value: Value) -> Value:
+    try:
         return copy.deepcopy(value)
-    return value
+    except Exception:  # noqa: BLE001 - the other arguments are still copied
+        return value
 
 
 def _copy_tuple(value: tuple[Any, ...]) -> tuple[Any, ...]:
@@ -81,3 +123,18 @@ def _copy_tuple(value: tuple[Any, ...]) -> tuple[Any, ...]:
     if hasattr(value, "__dict__"):
         vars(copied_tuple).update(vars(value))
     return copied_tuple
+
+
+_COPIERS: dict[type, Callable[[Any], Any]] = {
+    list: _copy_list,
+    Mapping: _copy_mapping,
+    tuple: _copy_tuple,
+    deque: lambda items: deque(_copy_list(items)),
+    UserList: lambda items: UserList(_copy_list(items)),
+    set: _copy_unordered,
+    ValuesView: _copy_unordered,
+    KeysView: lambda keys: dict.fromkeys(keys).keys(),
+    memoryview: _copy_view,
+    bytearray: bytearray,
+    array.array: copy.copy,
+}

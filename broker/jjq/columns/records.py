@@ -12,7 +12,9 @@ from typing import Any, cast
 import pyarrow as pa
 
 from jjq.base.checks import MAX_INT, estimate_bytes
+from jjq.classes.json_dicts import with_json_names
 from jjq.columns import compute as pc
+from jjq.columns.json_fields import json_column_names
 from jjq.model import Record
 
 # The metadata columns that follow the topic's own columns in the input of `to_records`.
@@ -87,6 +89,8 @@ def to_records(topic: str, batch: pa.RecordBatch, raw: bool) -> list[Record]:
     partition, offset, timestamps, key, headers = batch.columns[column_count:]
     user_columns = batch.select(list(range(column_count)))
     values = to_values(user_columns, raw)
+    if not raw and (json_names := json_column_names(user_columns.schema)):
+        values = [with_json_names(row, json_names) for row in values]
     all_headers: Iterable[Any] = repeat(None)
     if headers.null_count != batch.num_rows:
         all_headers = [None if h is None else [(e["key"], e["value"]) for e in h] for h in headers.to_pylist()]

@@ -7,6 +7,7 @@ from collections.abc import Hashable, Sequence
 from itertools import repeat
 
 from jjq.api.topic import Topic
+from jjq.classes.json_dicts import with_json_names
 from jjq.columns.records import METADATA, bytes_of, plain_records, to_records
 from jjq.model import Record
 from jjq.storage.tailing.recent import RecentBatch
@@ -35,6 +36,9 @@ def live_records(
                 if is_raw
                 else map(dict, map(zip, repeat(batch.codec.types), zip(*user_columns, strict=True)))
             )
+            row_format = topic._row_format
+            if row_format is not None and row_format.json_names:
+                values = [with_json_names(row, row_format.json_names) for row in values]
             return LiveRecords(
                 plain_records(topic.name, partition, batch.base_offset, timestamps, keys, values, headers)
             )

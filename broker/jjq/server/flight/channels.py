@@ -17,7 +17,6 @@ from jjq.server.flight.actions import FlightCall, action, check_object, check_st
 from jjq.server.flight.sessions import is_cancelled
 from jjq.server.flight.subscribers import check_field_types, waiting_slot
 from jjq.server.operations.deliveries import DeliveryTracker
-from jjq.server.operations.internals import json_names_of
 from jjq.server.operations.jobs import visible_channel
 from jjq.server.operations.limits import response_bytes
 from jjq.server.operations.rights import get_channel
@@ -119,9 +118,8 @@ def receive(
         tracker.settle("release", list(deliveries))
         deliveries = {}
     suspects = [key for key, delivery in deliveries.items() if delivery._is_suspect]  # noqa: SLF001
-    records = [delivery.record for delivery in deliveries.values()]
     return {
-        "records": wire.pack_records(records, json_names_of(tracker.channel.topic)),
+        "records": wire.pack_records([delivery.record for delivery in deliveries.values()]),
         "deliveries": [[delivery_id, delivery.attempts] for delivery_id, delivery in deliveries.items()],
         **({"suspects": suspects} if suspects else {}),
         **({"ack_timeout_us": tracker.channel.row.ack_timeout_us} if deliveries else {}),

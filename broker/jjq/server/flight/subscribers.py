@@ -22,15 +22,7 @@ from jjq.model import TAKE_BYTES, LogPosition, Record
 from jjq.server.flight.actions import FlightCall, action, check_strings
 from jjq.server.flight.sessions import envelope
 from jjq.server.memory import SMALL_BYTES
-from jjq.server.operations.internals import (
-    EngineSubscriber,
-    Fetcher,
-    LiveRecords,
-    Wait,
-    internals,
-    json_names_of,
-    wait_for_records,
-)
+from jjq.server.operations.internals import EngineSubscriber, Fetcher, LiveRecords, Wait, internals, wait_for_records
 from jjq.server.operations.limits import MAX_RECORDS, RESPONSE_BYTES, check_limit, response_bytes
 
 LONGEST_WAIT_S = 30.0
@@ -158,8 +150,7 @@ def peek(call: FlightCall, handle: int, subscriber: Any, timeout: Any = 0, place
 
 def _take_one(consumer: Subscriber, take: Any) -> dict[str, Any]:
     record: Record | None = take(consumer)
-    records = [] if record is None else [record]
-    return {"records": wire.pack_records(records, json_names_of(consumer.topic)), "skipped": consumer.skipped}
+    return {"records": wire.pack_records([] if record is None else [record]), "skipped": consumer.skipped}
 
 
 @action
@@ -185,14 +176,13 @@ def poll(
         records = consumer.poll(limit, seconds, max_bytes=response_bytes(max_bytes))
     skipped = consumer.skipped
     positions = tuple((partition, *position) for partition, position in consumer.polled().items())
-    json_names = json_names_of(consumer.topic)  # its first call lets other threads run, so it precedes the check below
     # Subscribers that receive the same live records share one encoded reply.
     replies = records.encoded_replies if isinstance(records, LiveRecords) else {}
     may_be_live = seconds and "is_ahead" in envelope.get({}) and (len(records) < limit or limit == 1)
     epoch = consumer.begin_live() if may_be_live else None
     if (encoded := replies.get(key := (skipped, positions, consumer.seeks, epoch))) is None:
         reply = {
-            "records": wire.pack_records(records, json_names),
+            "records": wire.pack_records(records),
             "skipped": skipped,
             "places": positions,
             "seeks": consumer.seeks,
@@ -219,10 +209,9 @@ def deliver_live(call: FlightCall, request: bytes) -> bytes:
         call.caller.authorize("subscriber.use", consumer.topic.name)  # after the wait, during which tokens can change
     except JjqError:
         return wire.NOT_LIVE
-    json_names = json_names_of(consumer.topic)
     # Each batch is encoded once, and its other subscribers reuse the bytes.
     encoded = (
-        batch.encoded_replies.get("live") or batch.encoded_replies.setdefault("live", wire.pack_live(batch, json_names))
+        batch.encoded_replies.get("live") or batch.encoded_replies.setdefault("live", wire.pack_live(batch))
         for batch in batches
     )
     return b"".join([wire.RESULT, *encoded])
@@ -327,7 +316,7 @@ def follow(
         call.caller.authorize("read", follower.topic.name)  # the handle's topic may differ from the request's
         records = wait_for_records(follower.take, seconds, follower.listener) or []
     return {
-        "records": wire.pack_records(records, json_names_of(follower.topic)),
+        "records": wire.pack_records(records),
         "places": [[partition, *position] for partition, position in follower.fetcher.positions().items()],
     }
 

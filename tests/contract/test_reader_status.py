@@ -220,26 +220,15 @@ def test_parked_record_waits_from_when_it_is_due(store, is_fetched_early, delays
 
 
 @pytest.mark.embedded
-@pytest.mark.parametrize(("max_attempts", "expected_minutes"), [(5, 0), (None, 25)])
-def test_records_behind_a_retry_wait_only_if_retries_may_never_end(store, max_attempts, expected_minutes):
+def test_records_behind_a_retry_keep_waiting(store):
     with backdated(25):
         store.create_topic("t").push_many([ROW] * 3, keys=["k"] * 3)
-    with store.channel("t", "billing", create=True, ordered=True, max_attempts=max_attempts) as channel:
+    with store.channel("t", "billing", create=True, ordered=True) as channel:
         [delivery] = channel.receive(10)
         delivery.requeue()
         [retry] = channel.receive(10)
-        assert minutes_waited(store) == expected_minutes
+        assert minutes_waited(store) == 25
         retry.requeue(delay=3600)
-        assert minutes_waited(store) == expected_minutes
-
-
-@pytest.mark.embedded
-def test_retry_does_not_hide_the_records_behind_another_key(store):
-    with backdated(25):
-        store.create_topic("t").push_many([ROW] * 4, keys=["a", "a", "b", "b"])
-    with store.channel("t", "billing", create=True, ordered=True) as channel:
-        first_of_a, _ = channel.receive(10)
-        first_of_a.requeue(delay=3600)
         assert minutes_waited(store) == 25
 
 

@@ -83,5 +83,5 @@ def test_parked_records_cost_the_same_for_more_channels(shared, monkeypatch):
     with counting() as many:
         readers = store.stats()["readers"]
     assert [reader["lag"] for reader in readers] == [32] * 4
-    assert [reader["waiting_seconds"] > 0 for reader in readers] == [True, False, True, False]
+    assert [reader["waiting_seconds"] > 0 for reader in readers] == [True] * 4
     assert many.round_trips <= few.round_trips + 1

@@ -27,21 +27,15 @@ FROM channels c JOIN topics t ON t.id = c.topic_id JOIN channel_leases l ON l.ch
 WHERE l.channel_id IN (SELECT id FROM channels) AND l.due_at = 0 AND COALESCE(l.reason, '') <> 'revived'
 
 -- name: parked_offsets
--- The first parked record of each partition, the first that was deferred, and the time of the revival of any. A key is
--- left out while its record is being retried, unless the retries may never end.
-SELECT t.name, c.name, k.partition, MIN(k.first_offset), MIN(k.deferred_offset),
-MAX(CASE WHEN k.has_revived = 1 THEN m.value END)
-FROM (
-SELECT channel_id, partition,
-MIN(CASE WHEN due_at = :never AND COALESCE(reason, '') NOT IN ('deferred', 'revived') THEN start_offset END) AS first_offset,
-MIN(CASE WHEN due_at = :never AND reason = 'deferred' THEN start_offset END) AS deferred_offset,
-MAX(CASE WHEN due_at = :never AND reason = 'revived' THEN 1 ELSE 0 END) AS has_revived,
-MAX(CASE WHEN consumer_id IS NULL THEN attempts ELSE attempts - 1 END) AS failed_attempts
-FROM channel_leases WHERE channel_id IN (SELECT id FROM channels WHERE ordered = 1) AND key_hash IS NOT NULL
-GROUP BY channel_id, key_hash, partition
-) k JOIN channels c ON c.id = k.channel_id JOIN topics t ON t.id = c.topic_id
+-- The first parked record of each partition, the first that was deferred, and the time of the revival of any.
+SELECT t.name, c.name, l.partition,
+MIN(CASE WHEN COALESCE(l.reason, '') NOT IN ('deferred', 'revived') THEN l.start_offset END),
+MIN(CASE WHEN l.reason = 'deferred' THEN l.start_offset END),
+MAX(CASE WHEN l.reason = 'revived' THEN m.value END)
+FROM channels c JOIN topics t ON t.id = c.topic_id JOIN channel_leases l ON l.channel_id = c.id
 LEFT JOIN meta m ON m.key = 'last revival ' || c.id
-WHERE k.failed_attempts = 0 OR c.max_attempts IS NULL GROUP BY t.name, c.name, k.partition
+WHERE l.channel_id IN (SELECT id FROM channels WHERE ordered = 1) AND l.due_at = :never AND l.key_hash IS NOT NULL
+GROUP BY t.name, c.name, l.partition
 
 -- name: failed_writers
 SELECT w.id FROM writers w JOIN meta m ON m.key = 'failure ' || w.id WHERE w.query_id = :query_id OR w.id = :writer

@@ -274,6 +274,7 @@ MISENCODED_CHOICES = [
     '--b\r\nContent-Disposition: form-data; name="offsets"\r\n\r\n1\r\n--b--',
     "confirm=1&ofsets=1",
     "ids[]=1",
+    r'{"body": "{\"offsets\": 1}"}',
     '{"offests": 1}',
     '{"Offsets": "1,2"}',
     '{"dead letter offsets": 1}',
@@ -310,6 +311,12 @@ def test_body_that_chooses_no_dead_letters_revives_all(front: RunningServer) -> 
     ignored_bodies = ("", "{}", "null", "[]", '"{}"', "'{}'", '{"ticket": 12, "office": "Oslo"}', "fixed in build [12]")
     with front.store.channel("t", "c", create=True) as channel:
         for media_type in ("application/json", "application/x-www-form-urlencoded", "text/plain"):
-            for body in (*ignored_bodies, '{"reason": "bad offsets"}', "confirm=1", "retry"):
+            for body in (
+                *ignored_bodies,
+                '{"reason": "bad offsets"}',
+                '{"note": "fixed, offset 5 too"}',
+                "confirm=1",
+                "retry",
+            ):
                 channel.reject_many(channel.receive(1, timeout=30))
                 assert front.json("POST", path, content=body, headers={"content-type": media_type}) == {"revived": 1}

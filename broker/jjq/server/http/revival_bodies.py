@@ -8,6 +8,7 @@ all of them too.
 from __future__ import annotations
 
 import difflib
+import json
 import re
 from urllib.parse import unquote_plus
 
@@ -28,12 +29,13 @@ _JSON_NAME = re.compile(r"[{,]([\w .-]++):")  # may have several words
 _MULTIPART_NAME = re.compile(r"form-data; *name=([\w.-]+)", re.IGNORECASE)
 _NUMBER_LIST = re.compile(r"(?:^|[:=\[])\s*+\[\s*+\d|\[\d*+\]=\d")
 _ONLY_NUMBERS = re.compile(r"[\s\[({@]*+\d[\d\s,;.\])}-]*+")
+_NESTING = re.compile(r"[{\[]")
 _UNSERIALISED_OBJECT = "[object Object]"  # what JavaScript's `fetch` sends if its body is an object
 
 
 def is_choice(data: bytes) -> bool:
     """Return whether a body has a list of numbers, only numbers, or a field whose name resembles `offsets`."""
-    text = _QUOTING.sub("", unquote_plus(data.decode(errors="replace")))
+    text = _QUOTING.sub("", unquote_plus(_without_comments(data.decode(errors="replace"))))
     text = text.lstrip("\ufeff\ufffd").strip()  # a byte order mark
     if text == _UNSERIALISED_OBJECT or _ONLY_NUMBERS.fullmatch(text) or _NUMBER_LIST.search(text):
         return True
@@ -42,6 +44,18 @@ def is_choice(data: bytes) -> bool:
     if any("offset" in name for name in distinct_names):
         return True
     return any(map(_is_misspelling, distinct_names[:_MAX_COMPARED_NAMES]))
+
+
+def _without_comments(text: str) -> str:
+    """Empty the text values of a JSON object, unless they may hold further JSON."""
+    try:
+        fields = json.loads(text)
+    except (ValueError, RecursionError):
+        return text
+    if not isinstance(fields, dict):
+        return text
+    comment_names = [name for name, value in fields.items() if isinstance(value, str) and not _NESTING.search(value)]
+    return json.dumps(fields | dict.fromkeys(comment_names, ""), ensure_ascii=False)
 
 
 def _is_misspelling(name: str) -> bool:

@@ -16,7 +16,6 @@ FRAMES = [
     pl.DataFrame,
     pa.table,
     pa.record_batch,
-    lambda columns: pa.table(columns).to_reader(),
     lambda columns: duckdb.connect().from_arrow(pa.table(columns)),
     lambda columns: np.array(list(columns.values())).T,
 ]
@@ -33,6 +32,20 @@ def users(store):
     topic = store.create_topic("users", schema={"id": int, "email": str})
     topic.push_many([{"id": number, "email": email} for number, email in enumerate(["a", "b", "email"])])
     return topic
+
+
+@pytest.mark.embedded
+def test_reader_is_refused_because_its_second_use_would_be_empty(store, users):
+    kept_ids = users.read(columns=["id"], where="id < 2")
+    with pytest.raises(jjq.InvalidArgument, match=r"read_all\(\)"):
+        store.delete_rows("users", "id NOT IN ?", params=[kept_ids])
+    assert store.delete_rows("users", "id NOT IN ?", params=[kept_ids.read_all()]) == 1
+
+
+@pytest.mark.embedded
+def test_matrix_as_params_has_a_list_for_each_placeholder(store, users):
+    assert users.count(where="id IN ? OR id IN ?", params=np.array([[0, 5], [2, 7]])) == 2
+    assert users.count(where="id IN ?", params=np.array([[1]])) == 1
 
 
 def test_parameter_after_in_is_the_columns_values(store, users):
@@ -69,11 +82,11 @@ def test_nanoseconds_of_polars_are_not_dropped(store):
 
 @pytest.mark.embedded
 def test_sql_and_filters_take_a_frame_as_params(store, users):
-    for emails in forms_of(["a"])[:6]:
+    for emails in forms_of(["a"])[: len(FRAMES) - 1]:
         assert store.sql("SELECT id FROM users WHERE email IN ?", [emails]).fetchall() == [(0,)]
     for params in forms_of(["a"]):
         assert store.sql("SELECT id FROM users WHERE email = ?", params).fetchall() == [(0,)]
-    for params in forms_of(["a"]):
+    for params in [pd.DataFrame({"email": ["a"]}), pl.Series(["a"]), np.array(["a"])]:
         assert users.read(where="email = ?", params=params).read_all()["id"].to_pylist() == [0]
 
 

@@ -58,7 +58,9 @@ def _unwrap(data: Any, expectation: str) -> Any:
         return _numpy_values(data, expectation)
     if is_instance_of(data, "pyarrow", "Array", "ChunkedArray"):
         return data.to_pylist()
-    if is_instance_of(data, "pyarrow", "RecordBatchReader") or is_frame(data):
+    if is_instance_of(data, "pyarrow", "RecordBatchReader"):  # once used, it would silently be an empty list
+        raise InvalidArgument(f"{expectation}, not a reader; call read_all() first")
+    if is_frame(data):
         return _stream_values(data, expectation)
     return data
 
@@ -88,7 +90,7 @@ def _numpy_values(array: Any, expectation: str) -> list[Any]:
 
 
 def _stream_values(table: Any, expectation: str) -> list[Any]:
-    """Return the values of an Arrow table, batch or reader, or of any frame with Arrow's C stream."""
+    """Return the values of an Arrow table or batch, or of any frame with Arrow's C stream."""
     import pyarrow as pa
 
     if not hasattr(type(table), "__arrow_c_stream__"):

@@ -11,12 +11,13 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from decimal import Decimal
 from enum import Enum
-from typing import Any, overload
+from typing import Any, cast, overload
 from uuid import UUID
 
 import pyarrow as pa
 
 from jjq.base.checks import check_list, counted, short_repr
+from jjq.base.single_columns import is_instance_of
 from jjq.classes.annotations import is_path_or_url
 from jjq.columns.schema import MAX_DIGITS
 from jjq.errors import InvalidArgument
@@ -95,6 +96,8 @@ def _values_by_name(params: object) -> dict[str, object]:
     expectation = "params must be a list for the placeholders ?, or a dict for $name"
     if isinstance(params, set | frozenset):
         raise InvalidArgument(f"{expectation}, not a set, which has no order")
+    if is_instance_of(params, "numpy", "ndarray") and getattr(params, "ndim", 0) > 1:  # each row is a list
+        params = list(cast(Iterable[object], params))
     values = check_list(params, object, expectation)
     return {str(number): value for number, value in enumerate(values, start=1)}
 

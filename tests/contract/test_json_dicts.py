@@ -15,6 +15,7 @@ import pytest
 
 import jjq
 from jjq import wire
+from jjq.classes.json_dicts import with_json_names
 from jjq.columns.json_bulk import parse_objects
 from jjq.columns.json_rows import JsonRow
 
@@ -131,6 +132,22 @@ def test_class_that_expects_the_text_still_gets_it(store, column_type):
         assert record.to(kind, pushed_as="dict").details == expected
 
 
+def test_lenient_class_gets_text_from_a_plain_column_and_a_dict_from_a_json_column(store):
+    @dataclasses.dataclass
+    class Lenient:
+        text: dict[str, Any]
+        declared: dict[str, Any]
+
+        def __post_init__(self):
+            self.text = json.loads(self.text, parse_float=str) if isinstance(self.text, str) else {}
+            self.declared = self.declared if isinstance(self.declared, dict) else {}
+
+    topic = store.create_topic("t", schema={"text": str, "declared": dict})
+    topic.push({"text": '{"amount": 1.10}', "declared": {"a": 1}})
+    (record,) = records_of(topic)
+    assert vars(record.to(Lenient, pushed_as="dict")) == {"text": {"amount": "1.10"}, "declared": {"a": 1}}
+
+
 def test_text_of_a_plain_column_is_parsed_for_a_dict_field(store):
     topic = store.create_topic(
         "t", schema={"details": str, "attempts": list[str], "step": {"name": str, "output": str}}
@@ -147,14 +164,13 @@ def test_copy_of_a_value_is_restored(store):
     topic = store.create_topic("t", schema=Event)
     topic.push(Event(DETAILS))
     (record,) = records_of(topic)
-    assert type(record.value) is dict
     assert record._replace(value={**record.value, "extra": "{}"}).to(Event) == Event(DETAILS, {})
 
 
 def test_json_columns_are_listed_twice_in_flight_messages():
     """Clients of release 0.15.0 parse only those columns, and its brokers send them so."""
-    record = jjq.Record("t", 0, 0, 0, None, None, {"id": 1, "details": "{}"})
-    message = wire.encode(wire.pack_records([record], ["details"]))
+    record = jjq.Record("t", 0, 0, 0, None, None, with_json_names({"id": 1, "details": "{}"}, ["details"]))
+    message = wire.encode(wire.pack_records([record]))
     assert json.loads(message)[0][-1] == {"$m": [["id", 1], ["details", None], ["details", "{}"]]}
     assert wire.unpack_records(wire.decode(message)) == [record]
 

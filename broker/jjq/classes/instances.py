@@ -8,7 +8,7 @@ import enum
 import functools
 import sys
 import typing
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from types import NoneType, UnionType
@@ -176,21 +176,20 @@ def _convert_value(kind: Any, value: Any, exact: bool = False) -> Any:
 
 def _convert_row(kind: Any, fields: Mapping[str, _Field], row: FieldValues, exact: bool) -> Any:
     """Converts a row or struct to an instance of the record class `kind`."""
-    json_depths = _json_depths(kind) if json_names_of(row) else {}
-    build_values = functools.partial(_field_values, kind, fields, row, exact)
+    json_depths = _json_depths(kind)
+    build_values = functools.partial(_field_values, kind, fields, row, exact, json_depths)
     if issubclass(kind, dict | tuple):
-        return kind(**build_values(json_depths))
-    try:
-        return construct(kind, lambda: build_values(json_depths))
-    except (*VALIDATION_ERRORS, AmbiguousValue):
-        if not json_depths:
-            raise
-        # The class may expect the text, and parse it in a validator or in `__post_init__`.
-        with contextlib.suppress(*VALIDATION_ERRORS):
-            instance = construct(kind, lambda: build_values({}))
-            if not any(has_text(getattr(instance, name), depth) for name, depth in json_depths.items()):
+        return kind(**build_values(row))
+    if not json_depths:
+        return construct(kind, lambda: build_values(()))
+    # The class may expect text, and parse it in a validator or in `__post_init__`.
+    json_names = json_names_of(row)
+    for parsed_names in [json_names, ()] if json_names else [()]:
+        with contextlib.suppress(*VALIDATION_ERRORS, AmbiguousValue):
+            instance = construct(kind, functools.partial(build_values, parsed_names))
+            if not any(has_text(getattr(instance, name, None), depth) for name, depth in json_depths.items()):
                 return instance
-        raise
+    return construct(kind, lambda: build_values(row))
 
 
 @functools.lru_cache(256)
@@ -283,12 +282,18 @@ def _allows_none(kind: Any) -> bool:
 
 
 def _field_values(
-    kind: Any, fields: Mapping[str, _Field], row: FieldValues, exact: bool, json_depths: Mapping[str, int]
+    kind: Any,
+    fields: Mapping[str, _Field],
+    row: FieldValues,
+    exact: bool,
+    json_depths: Mapping[str, int],
+    parsed_names: Container[str],
 ) -> FieldValues:
     """Converts a row to the constructor arguments of `kind`, by field name.
 
     Each field takes the first non-null value among the columns that match its name or aliases. A null gives way to the
-    field's default, unless the field allows None. Only pydantic classes get the remaining columns.
+    field's default, unless the field allows None. Only pydantic classes get the remaining columns. The text in the
+    columns `parsed_names` is parsed for the fields that can only be dicts.
     """
     extra_values = {name: value for name, value in row.items() if name not in fields}
     extra_spellings = {name.lower(): name for name in extra_values}
@@ -302,7 +307,7 @@ def _field_values(
             if column is not None and not (candidates and column in fields):
                 extra_values.pop(column, None)
                 candidate = _value_at_path(row[column], nested_path)
-                if name in json_depths and column in json_names_of(row):
+                if name in json_depths and column in parsed_names:
                     candidate = parse_json(candidate, json_depths[name])
                 candidates.append(candidate)
         if not candidates and not field.has_default:

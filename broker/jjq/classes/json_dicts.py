@@ -17,7 +17,10 @@ _MAX_STEPS = 60  # an alias can refer to itself
 
 
 class RowWithJson(dict[str, Any]):
-    """A record's value that knows which of its columns have JSON fields. `Record.to` parses no other text."""
+    """A record's value that knows which of its columns have JSON fields.
+
+    A class gets the dicts of those columns. It gets the text of any other column first, since it may parse that itself.
+    """
 
     json_names: Collection[str] = ()
 
@@ -79,7 +82,7 @@ def json_depth(hint: Any) -> int | None:
 def parse_json(value: Any, depth: int) -> Any:
     """Parses the text that lies `depth` lists and maps deep in a stored value. Raises ValueError."""
     if depth == 0:
-        return _parse_object(value) if isinstance(value, str) else value
+        return parse_object(value) if isinstance(value, str) else value
     if not isinstance(value, list):
         return value
     if value and isinstance(value[0], tuple):  # the entries of a map
@@ -95,7 +98,8 @@ def has_text(value: Any, depth: int) -> bool:
     return isinstance(items, list | tuple) and any(has_text(item, depth - 1) for item in items)
 
 
-def _parse_object(text: str) -> dict[str, Any] | None:
+def parse_object(text: str) -> dict[str, Any] | None:
+    """Parses the text of a JSON object, or of null. Raises ValueError for any other text."""
     with contextlib.suppress(ValueError, RecursionError):
         value = json.loads(text)
         if isinstance(value, dict | None):

@@ -306,12 +306,6 @@ def physical_schema(topic: Topic, version: int) -> Any:
     return context_of(topic).metadata(topic.id).physical_schema(version)
 
 
-def json_names_of(topic: Topic) -> tuple[str, ...]:
-    """The names of a topic's columns that have JSON fields."""
-    row_format = topic._row_format  # noqa: SLF001
-    return () if row_format is None else row_format.json_names
-
-
 def stabilize_offsets(store: Store, topics: Iterable[Topic]) -> None:
     """Make the offsets of many topics stable at once, so that no correction renumbers them."""
     require_stable_offsets(store.context, (topic.row for topic in topics))

@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 import threading
+import time
 from types import SimpleNamespace
 
 import pytest
@@ -14,7 +15,7 @@ import jjq
 from jjq.base import shared_calls
 from jjq.base.backoff import retry_limit
 from jjq.base.shared_calls import CallKind, SharedCalls
-from tests.support.callers import WAIT_S, eventually, queued_count
+from tests.support.callers import WAIT_S, eventually, queued_count, together
 
 
 class Server:
@@ -125,6 +126,22 @@ def test_calls_that_wait_for_a_sender_have_the_same_deadline_as_the_others(monke
     assert list(map(type, asyncio.run(main()))) == [jjq.BrokerUnavailable] * 4
     assert server.requests == [[0], [4]]
     assert server.deadlines == [math.inf, 14]
+
+
+def test_remote_callers_that_a_busy_event_loop_answers_share_their_next_request(monkeypatch):
+    monkeypatch.setattr(shared_calls, "_STALLED_LOOP_S", WAIT_S)
+    calls = SharedCalls()
+    server = Server()
+    server.permits.release(100)
+    kind = server.kind._replace(has_remote_callers=True)
+
+    async def call_twice(number):
+        await calls.acall(kind, "key", number)
+        time.sleep(0.005)
+        await calls.acall(kind, "key", number)
+
+    together(*map(call_twice, range(8)))
+    assert server.requests == [list(range(8))] * 2
 
 
 def test_forked_child_leaves_the_waiting_calls_to_its_parent():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence, ValuesView
 from typing import Any
 
 import pyarrow as pa
@@ -148,7 +148,7 @@ def encode_columns(topic: TopicState, keys: pa.Table) -> pa.Array:
 
 def _exact_columns(topic: TopicState, keys: Any) -> pa.Table | None:
     """Returns many keys as the key columns, or None if their values need conversions or checks."""
-    is_sized = isinstance(keys, (list, range, set, pa.Array, pa.ChunkedArray, pa.Table, pa.RecordBatch))
+    is_sized = isinstance(keys, (list, range, set, ValuesView, pa.Array, pa.ChunkedArray, pa.Table, pa.RecordBatch))
     if not topic.key or not is_sized or len(keys) < _BULK_KEYS:
         return None
     schema = topic.select(topic.key)

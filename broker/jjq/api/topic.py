@@ -592,7 +592,7 @@ class Topic(HidesInternals, TableSource, PushTarget):
 
     async def aget(self, key: Any, *, columns: Sequence[str] | None = None, on_data_loss: str = "error") -> Any:
         """The awaitable form of `get`. Concurrent calls share a lookup."""
-        return await shared_lookups.aget(Lookup(self, [key], columns, (), on_data_loss))
+        return await shared_lookups.aget(Lookup(self, [copy_value(key)], copy_value(columns), (), on_data_loss))
 
     def get_many(
         self,
@@ -618,7 +618,8 @@ class Topic(HidesInternals, TableSource, PushTarget):
         on_data_loss: str = "error",
     ) -> pa.Table:
         """The awaitable form of `get_many`. Concurrent calls with lists of up to 100 keys share a lookup."""
-        return await shared_lookups.aget_many(Lookup(self, keys, columns, metadata, on_data_loss))
+        lookup = Lookup(self, copy_value(keys), copy_value(columns), copy_value(metadata), on_data_loss)
+        return await shared_lookups.aget_many(lookup)
 
     def plan_read(
         self,

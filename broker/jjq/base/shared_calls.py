@@ -47,6 +47,10 @@ MAX_DIRECT_CALLS = 4  # so few threads are faster with a request each
 MAX_BACKLOG = 10_000  # a longer queue drops cancelled writes
 _REGROUP_SHARE = 0.1  # of a shared request's duration
 _MAX_REGROUP_S = 0.002
+_MIN_REMOTE_CALLERS = 8  # fewer gain too little from waiting for each other
+_REMOTE_REGROUP_S = 0.001
+_REMOTE_REGROUP_PERIODS = 5
+_STALLED_LOOP_S = 0.25
 _EARLY_EXPIRY_SHARE = 0.1  # of `retry_s`; calls that expire this close together fail together
 _CLOSE_WAIT_S = 2.0  # without progress; closing must also end the calls that wait in an outage
 _CLOSE_POLL_S = 0.002
@@ -99,6 +103,7 @@ class CallKind(NamedTuple, Generic[Argument]):
     send_together: Callable[[Sequence[Call[Argument]]], None] | None = None
     max_calls: int = 1
     is_read: bool = False
+    has_remote_callers: bool = False  # coroutines of a server, whose clients take a round trip to call again
 
 
 _UNSHARED_WRITE: CallKind[Callable[[], Any]] = CallKind(lambda function: function())
@@ -320,9 +325,12 @@ class SharedCalls:
             settled_calls = self._expire_locked(queue, calls)
             settled_calls += [call for call in calls if type(call.outcome) is not Resend]
             queue.put_back([call for call in calls if type(call.outcome) is Resend], len(calls))
+            caller_count = len(settled_calls) + len(queue.calls)
         _wake(settled_calls)
-        if len(settled_calls) > 1:
-            # Let these callers return. Otherwise they form two groups that take turns, and each call waits twice as long.
+        # Let these callers return. Otherwise they form two groups that take turns, and each call waits twice as long.
+        if queue.kind.has_remote_callers and len(settled_calls) > 1 and caller_count >= _MIN_REMOTE_CALLERS:
+            _await_remote_callers(queue, calls[0], caller_count)
+        elif len(settled_calls) > 1:
             time.sleep(min(duration_s * _REGROUP_SHARE, _MAX_REGROUP_S))
         self._free_slot(queue)
 
@@ -367,6 +375,25 @@ class SharedCalls:
                 expired_calls.append(call)
             self._update_locked(waiting_queue)
         return expired_calls
+
+
+def _await_remote_callers(queue: _CallQueue, answered_call: Call[Any], caller_count: int) -> None:
+    """Waits briefly until a queue has so many calls, or they have stopped arriving.
+
+    The callers' event loop times each period, so that it first handles the requests that have already arrived.
+    """
+    assert not isinstance(answered_call.waiter, threading.Event)
+    loop = answered_call.waiter.get_loop()
+    for _ in range(_REMOTE_REGROUP_PERIODS):
+        earlier_count = len(queue.calls)
+        period_ended = threading.Event()
+        try:
+            loop.call_soon_threadsafe(loop.call_later, _REMOTE_REGROUP_S, period_ended.set)
+        except RuntimeError:  # the loop is closed
+            return
+        is_loop_running = period_ended.wait(_STALLED_LOOP_S)
+        if not is_loop_running or len(queue.calls) >= caller_count or 0 < earlier_count == len(queue.calls):
+            return
 
 
 def _wait_for_calls(calls: Sequence[Call[Any]], seconds: float) -> list[Call[Any]]:

@@ -29,6 +29,8 @@ _ARRAY_PACKAGES = ("numpy", "pandas")
 
 def copy_value(value: Value) -> Value:
     """Returns a deep copy, or the value itself if it cannot be copied."""
+    if type(value) in _IMMUTABLE_TYPES:
+        return value
     try:
         return cast(Value, _copy(value))
     except RecursionError:  # such as a list that contains itself, which the call then refuses

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Sequence, ValuesView
 from typing import Any, NamedTuple
 
 import pyarrow as pa
@@ -12,7 +12,6 @@ from jjq.access import row_keys
 from jjq.access.data_loss import skips_loss
 from jjq.base.shared_calls import Call, CallKind, halving_on_error
 from jjq.columns.buffers import binary_array, integer_array
-from jjq.columns.copying import copy_value
 from jjq.columns.records import to_values
 from jjq.errors import InvalidArgument
 from jjq.scans.lookups import current_rows, ordered_rows
@@ -23,7 +22,10 @@ _MAX_SHARED_KEYS = 100  # of one `aget_many`; more would delay the other callers
 
 
 class Lookup(NamedTuple):
-    """A `Topic` and the arguments of its `get_many`. A `get` has a list of one key, and no metadata."""
+    """A `Topic` and the arguments of its `get_many`. A `get` has a list of one key, and no metadata.
+
+    A coroutine passes copies, since others can change its arguments while it waits.
+    """
 
     topic: TableSource
     keys: Any
@@ -39,20 +41,15 @@ def get(lookup: Lookup) -> Any:
 
 async def aget(lookup: Lookup) -> Any:
     """Reads one key for a coroutine."""
-    return await lookup.topic._log.shared_calls.acall(_GETS, _queue_key(lookup), _copy_arguments(lookup))
+    return await lookup.topic._log.shared_calls.acall(_GETS, _queue_key(lookup), lookup)
 
 
 async def aget_many(lookup: Lookup) -> pa.Table:
     """Reads several keys for a coroutine."""
-    is_small = isinstance(lookup.keys, (list, set, range)) and len(lookup.keys) <= _MAX_SHARED_KEYS
+    # The copy of a set is a view.
+    is_small = isinstance(lookup.keys, (list, range, ValuesView)) and len(lookup.keys) <= _MAX_SHARED_KEYS
     kind = _SMALL_LOOKUPS if is_small else _LARGE_LOOKUPS
-    return await lookup.topic._log.shared_calls.acall(kind, _queue_key(lookup), _copy_arguments(lookup))
-
-
-def _copy_arguments(lookup: Lookup) -> Lookup:
-    """Returns a lookup that other coroutines cannot change while it waits."""
-    topic, keys, columns, metadata, on_data_loss = lookup
-    return Lookup(topic, copy_value(keys), copy_value(columns), copy_value(metadata), on_data_loss)
+    return await lookup.topic._log.shared_calls.acall(kind, _queue_key(lookup), lookup)
 
 
 def _queue_key(lookup: Lookup) -> Hashable:

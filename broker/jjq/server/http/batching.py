@@ -41,7 +41,7 @@ class RecordPushes:
 
     def __init__(self, push_batch: PushBatch, new_shared_calls: Callable[[], SharedCalls]) -> None:
         self._push_batch = push_batch
-        self._kind = CallKind(self._push_alone, self._push_together, _MAX_ROWS)
+        self._kind = CallKind(self._push_alone, self._push_together, _MAX_ROWS, has_remote_callers=True)
         self._small_calls = new_shared_calls()
         self._large_calls = new_shared_calls()  # they may wait for object storage, and must not occupy every sender
 

@@ -28,10 +28,10 @@ _SECRET = re.compile(SECRET_PATTERN.encode())
 _LONG_BASE64 = re.compile(rb"[A-Za-z0-9+/_-]{60,}")
 
 
-def parse_names(text: str | None) -> set[bytes]:
+def parse_names(text: str) -> set[bytes]:
     """Parse the parameter `headers`, and return the names in lower case. Raises RequestError."""
     names = set()
-    for word in (text or "").split(","):
+    for word in text.split(","):
         name = word.strip().lower()
         if name:
             _check_name(name)

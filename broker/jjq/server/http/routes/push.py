@@ -119,7 +119,7 @@ async def push_records(request: Request) -> dict[str, Any]:
 async def push_body(request: Request) -> dict[str, Any]:
     arguments = request.arguments
     key = None if arguments["key"] is None else arguments["key"].encode()
-    header_names = parse_names(arguments["headers"])
+    header_names = () if arguments["headers"] is None else parse_names(arguments["headers"])
     headers = record_headers(request.scope["headers"], header_names, request.state.guard.is_secret)
     value = JsonRow(await request.body())
     await reserve_for_push(request, arguments["topic"], value)

@@ -7,6 +7,7 @@ import dataclasses
 import random
 import threading
 import types
+import uuid
 
 import numpy as np
 import pyarrow as pa
@@ -26,6 +27,17 @@ Pair = collections.namedtuple("Pair", "items")
 @dataclasses.dataclass(slots=True)
 class Slotted:
     items: list
+
+
+@dataclasses.dataclass
+class Hooked:
+    items: list
+
+    def __copy__(self):
+        return self
+
+    def __getstate__(self):
+        raise TypeError("cannot be pickled")
 
 
 class Model(pydantic.BaseModel):
@@ -51,6 +63,7 @@ CONTAINERS = [
     lambda items: Model.model_construct(items=items),
     Pair,
     Slotted,
+    Hooked,
     SparkRow.of,
 ]
 SEQUENCES = [
@@ -98,6 +111,22 @@ def test_rows_of_any_class_are_copied():
     copied_rows = copy_rows(rows)
     items.append(2)
     assert copied_rows == [{"items": [1]}] * 3
+
+
+def test_original_is_left_as_it_was():
+    original = Hooked({1})
+    copy_value([original])
+    assert original.items == {1}
+
+
+def test_dataclass_that_is_also_a_dict_converts_as_before():
+    hybrid = dataclasses.make_dataclass("Hybrid", ["items"], bases=(dict,))([1])
+    assert converted(copy_row({"value": hybrid}), FIELDS[3]) == converted({"value": hybrid}, FIELDS[3])
+
+
+def test_members_of_a_copied_set_are_converted():
+    field = pa.field("value", pa.list_(pa.string()))
+    assert converted(copy_row({"value": {uuid.UUID(int=1)}}), field) == [[str(uuid.UUID(int=1))]]
 
 
 def test_repeated_headers_and_the_order_of_a_set_are_kept():

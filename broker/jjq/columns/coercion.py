@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import logging
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence, ValuesView
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Context, Decimal, Inexact, InvalidOperation
 from enum import Enum
@@ -45,8 +45,17 @@ def to_array(values: Sequence[Any], kind: pa.DataType) -> Any:
     return pa.array(values, kind)
 
 
+@dataclasses.dataclass(slots=True)
+class ObjectFields:
+    """Stands for a dataclass or a pydantic model. Unlike a dict, it is no value for a map or a JSON field."""
+
+    fields: Mapping[str, Any]
+
+
 def as_mapping(value: Any) -> Mapping[Any, Any] | None:
     """Return the fields of a mapping, dataclass, pydantic model, named tuple or Spark row, or else None."""
+    if type(value) is ObjectFields:
+        return value.fields
     kind: Any = type(value)
     if (names := _field_names(kind)) is not None:
         return _read_attributes(value, kind, names)
@@ -134,7 +143,7 @@ def _to_builtin(value: Any, kind: pa.DataType) -> Any:
         return {name: _to_builtin(item, types.get(name, pa.null())) for name, item in pairs}
     numpy_kind = getattr(getattr(value, "dtype", None), "kind", None)
     is_time_array = numpy_kind in ("m", "M") and value.ndim == 1  # timedelta64 or datetime64
-    if pa.types.is_list(kind) and (is_time_array or isinstance(value, (list, tuple, set, frozenset))):
+    if pa.types.is_list(kind) and (is_time_array or isinstance(value, (list, tuple, set, frozenset, ValuesView))):
         return [_to_builtin(item, kind.value_type) for item in value]
     if pa.types.is_map(kind) and isinstance(value, Mapping):
         return [(_to_builtin(key, kind.key_type), _to_builtin(item, kind.item_type)) for key, item in value.items()]

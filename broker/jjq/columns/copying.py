@@ -15,11 +15,13 @@ from collections import UserList, deque
 from collections.abc import Callable, KeysView, Mapping, ValuesView
 from datetime import date, datetime, timedelta
 from decimal import Decimal
+from enum import Enum
+from os import PathLike
 from types import NoneType
 from typing import Any, TypeVar, cast
 from uuid import UUID
 
-from jjq.columns.coercion import as_mapping
+from jjq.columns.coercion import ObjectFields, as_mapping
 
 Value = TypeVar("Value")
 
@@ -61,11 +63,12 @@ def _copy(value: Any) -> Any:
 @functools.lru_cache(1024)
 def _find_copier(kind: type) -> Callable[[Any], Any] | None:
     """Returns the function that copies the values of a class, or None if they are left as they are."""
+    if dataclasses.is_dataclass(kind) or hasattr(kind, "model_fields"):
+        # What such a hybrid stands for depends on its column.
+        return None if issubclass(kind, (*_COPIERS, *_IMMUTABLE_TYPES, Enum, PathLike)) else _copy_object
     for base, copier in _COPIERS.items():
         if issubclass(kind, base):
             return copier
-    if dataclasses.is_dataclass(kind) or hasattr(kind, "model_fields"):
-        return _copy_object
     is_array = kind.__module__.partition(".")[0] in _ARRAY_PACKAGES and hasattr(kind, "__setitem__")
     return _copy_if_possible if is_array else None
 
@@ -95,19 +98,9 @@ def _copy_view(view: memoryview) -> memoryview:
     return view
 
 
-def _copy_object(instance: Any) -> Any:
-    """Copies a dataclass or a pydantic model, without running its validators or setters."""
-    copied_instance = copy.copy(instance)
-    attributes = getattr(copied_instance, "__dict__", {})
-    attributes.update(_copy_mapping(attributes))
-    extra_fields = getattr(copied_instance, "__pydantic_extra__", None)
-    if extra_fields:
-        extra_fields.update(_copy_mapping(extra_fields))
-    for name in getattr(instance, "__dataclass_fields__", ()):
-        if name not in attributes and hasattr(type(instance), "__slots__") and hasattr(instance, name):
-            with contextlib.suppress(AttributeError):  # a class variable
-                object.__setattr__(copied_instance, name, _copy(getattr(instance, name)))
-    return copied_instance
+def _copy_object(instance: Any) -> ObjectFields:
+    """Copies the fields of a dataclass or a pydantic model. Copying the object itself would run its own hooks."""
+    return ObjectFields(_copy_mapping(as_mapping(instance)))
 
 
 def _copy_if_possible(value: Value) -> Value:

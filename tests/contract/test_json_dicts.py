@@ -137,15 +137,39 @@ def test_lenient_class_gets_text_from_a_plain_column_and_a_dict_from_a_json_colu
     class Lenient:
         text: dict[str, Any]
         declared: dict[str, Any]
+        ignored: dict[str, Any]
 
         def __post_init__(self):
             self.text = json.loads(self.text, parse_float=str) if isinstance(self.text, str) else {}
             self.declared = self.declared if isinstance(self.declared, dict) else {}
 
-    topic = store.create_topic("t", schema={"text": str, "declared": dict})
-    topic.push({"text": '{"amount": 1.10}', "declared": {"a": 1}})
+    topic = store.create_topic("t", schema={"text": str, "declared": dict, "ignored": str})
+    topic.push({"text": '{"amount": 1.10}', "declared": {"a": 1}, "ignored": "{}"})
     (record,) = records_of(topic)
-    assert vars(record.to(Lenient, pushed_as="dict")) == {"text": {"amount": "1.10"}, "declared": {"a": 1}}
+    assert vars(record.to(Lenient, pushed_as="dict")) == {
+        "text": {"amount": "1.10"},
+        "declared": {"a": 1},
+        "ignored": {},
+    }
+
+    class LenientTuple(NamedTuple("Fields", [("text", dict)])):
+        __slots__ = ()
+
+        def __new__(cls, text):
+            return super().__new__(cls, json.loads(text) if isinstance(text, str) else {})
+
+    assert record.to(LenientTuple).text == {"amount": 1.1}
+
+
+@pytest.mark.embedded
+def test_union_prefers_the_member_that_takes_plain_text(store):
+    as_dict = pydantic.create_model("AsDict", details=(dict, ...))
+    as_text = pydantic.create_model("AsText", details=(str, ...))
+    topic = store.create_topic("t", schema={"step": {"details": str}})
+    topic.push({"step": {"details": "{}"}})
+    (record,) = records_of(topic)
+    assert record.to(pydantic.create_model("Either", step=(as_dict | as_text, ...))).step == as_text(details="{}")
+    assert record.to(pydantic.create_model("Maybe", step=(as_dict | None, ...))).step == as_dict(details={})
 
 
 def test_text_of_a_plain_column_is_parsed_for_a_dict_field(store):

@@ -8,7 +8,7 @@ import enum
 import functools
 import sys
 import typing
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from types import NoneType, UnionType
@@ -177,19 +177,34 @@ def _convert_value(kind: Any, value: Any, exact: bool = False) -> Any:
 def _convert_row(kind: Any, fields: Mapping[str, _Field], row: FieldValues, exact: bool) -> Any:
     """Converts a row or struct to an instance of the record class `kind`."""
     json_depths = _json_depths(kind)
-    build_values = functools.partial(_field_values, kind, fields, row, exact, json_depths)
-    if issubclass(kind, dict | tuple):
-        return kind(**build_values(row))
-    if not json_depths:
-        return construct(kind, lambda: build_values(()))
-    # The class may expect text, and parse it in a validator or in `__post_init__`.
+
+    def build(json_columns: Container[str], parsed_fields: Container[str]) -> Any:
+        """Parses the text in those columns and for those fields, wherever the field can only be a dict."""
+
+        def json_depth_of(field_name: str, column: str) -> int | None:
+            return json_depths.get(field_name) if column in json_columns or field_name in parsed_fields else None
+
+        build_values = functools.partial(
+            _field_values, kind, fields, row, exact, json_depth_of if json_depths else None
+        )
+        return kind(**build_values()) if issubclass(kind, dict | tuple) else construct(kind, build_values)
+
+    if not json_depths or issubclass(kind, dict):
+        return build((), json_depths)
+    # The class may expect text, and parse it in a validator, `__post_init__` or `__new__`.
     json_names = json_names_of(row)
-    for parsed_names in [json_names, ()] if json_names else [()]:
-        with contextlib.suppress(*VALIDATION_ERRORS, AmbiguousValue):
-            instance = construct(kind, functools.partial(build_values, parsed_names))
-            if not any(has_text(getattr(instance, name, None), depth) for name, depth in json_depths.items()):
-                return instance
-    return construct(kind, lambda: build_values(row))
+    errors = []
+    for json_columns in [json_names, ()] if json_names else [()]:
+        try:
+            instance = build(json_columns, ())
+        except (*VALIDATION_ERRORS, AmbiguousValue) as error:
+            errors.append(error)
+            continue
+        text_fields = [name for name, depth in json_depths.items() if has_text(getattr(instance, name, None), depth)]
+        return build(json_names, text_fields) if text_fields else instance
+    if exact:  # another member of a union may take the text as it is
+        raise errors[0]
+    return build((), json_depths)
 
 
 @functools.lru_cache(256)
@@ -286,14 +301,13 @@ def _field_values(
     fields: Mapping[str, _Field],
     row: FieldValues,
     exact: bool,
-    json_depths: Mapping[str, int],
-    parsed_names: Container[str],
+    json_depth_of: Callable[[str, str], int | None] | None,
 ) -> FieldValues:
     """Converts a row to the constructor arguments of `kind`, by field name.
 
     Each field takes the first non-null value among the columns that match its name or aliases. A null gives way to the
-    field's default, unless the field allows None. Only pydantic classes get the remaining columns. The text in the
-    columns `parsed_names` is parsed for the fields that can only be dicts.
+    field's default, unless the field allows None. Only pydantic classes get the remaining columns. `json_depth_of`
+    takes a field and its column, and returns the depth of any text that must be parsed.
     """
     extra_values = {name: value for name, value in row.items() if name not in fields}
     extra_spellings = {name.lower(): name for name in extra_values}
@@ -307,8 +321,9 @@ def _field_values(
             if column is not None and not (candidates and column in fields):
                 extra_values.pop(column, None)
                 candidate = _value_at_path(row[column], nested_path)
-                if name in json_depths and column in parsed_names:
-                    candidate = parse_json(candidate, json_depths[name])
+                depth = None if json_depth_of is None else json_depth_of(name, column)
+                if depth is not None:
+                    candidate = parse_json(candidate, depth)
                 candidates.append(candidate)
         if not candidates and not field.has_default:
             raise ValueError(f"there is no column or field {name!r}")

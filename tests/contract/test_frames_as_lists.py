@@ -46,6 +46,8 @@ def test_reader_is_refused_because_its_second_use_would_be_empty(store, users):
 def test_matrix_as_params_has_a_list_for_each_placeholder(store, users):
     assert users.count(where="id IN ? OR id IN ?", params=np.array([[0, 5], [2, 7]])) == 2
     assert users.count(where="id IN ?", params=np.array([[1]])) == 1
+    with pytest.raises(jjq.InvalidArgument):
+        users.count(where="id IN ?", params=[np.array(1)])
 
 
 def test_parameter_after_in_is_the_columns_values(store, users):

@@ -54,7 +54,7 @@ def _unwrap(data: Any, expectation: str) -> Any:
         return _polars_values(data)
     if is_instance_of(data, "polars", "LazyFrame"):
         raise InvalidArgument(f"{expectation}, not a LazyFrame; call collect() first")
-    if is_instance_of(data, "numpy", "ndarray") and data.ndim > 0:
+    if is_instance_of(data, "numpy", "ndarray"):
         return _numpy_values(data, expectation)
     if is_instance_of(data, "pyarrow", "Array", "ChunkedArray"):
         return data.to_pylist()
@@ -81,6 +81,8 @@ def _polars_values(series: Any) -> list[Any]:
 
 
 def _numpy_values(array: Any, expectation: str) -> list[Any]:
+    if array.ndim == 0:
+        raise InvalidArgument(f"{expectation}, not one value")
     if array.ndim > 1:
         _check_width(array.shape[1], expectation)
         array = array[:, 0]

@@ -274,6 +274,8 @@ MISENCODED_CHOICES = [
     '--b\r\nContent-Disposition: form-data; name="offsets"\r\n\r\n1\r\n--b--',
     "confirm=1&ofsets=1",
     "ids[]=1",
+    '{"body": "offsets=1&offsets=2"}',
+    '{"data": "offsets: 1"}',
     r'{"body": "{\"offsets\": 1}"}',
     '{"offests": 1}',
     '{"Offsets": "1,2"}',
@@ -314,7 +316,7 @@ def test_body_that_chooses_no_dead_letters_revives_all(front: RunningServer) -> 
             for body in (
                 *ignored_bodies,
                 '{"reason": "bad offsets"}',
-                '{"note": "fixed, offset 5 too"}',
+                '{"a": {"note": "fixed, offset 5"}}',
                 "confirm=1",
                 "retry",
             ):

@@ -29,7 +29,7 @@ _JSON_NAME = re.compile(r"[{,]([\w .-]++):")  # may have several words
 _MULTIPART_NAME = re.compile(r"form-data; *name=([\w.-]+)", re.IGNORECASE)
 _NUMBER_LIST = re.compile(r"(?:^|[:=\[])\s*+\[\s*+\d|\[\d*+\]=\d")
 _ONLY_NUMBERS = re.compile(r"[\s\[({@]*+\d[\d\s,;.\])}-]*+")
-_NESTING = re.compile(r"[{\[]")
+_NESTING = re.compile(r"[{\[]|offsets?['\"]?\s*:|(?:^|&)offsets?=", re.IGNORECASE)
 _UNSERIALISED_OBJECT = "[object Object]"  # what JavaScript's `fetch` sends if its body is an object
 
 
@@ -47,15 +47,19 @@ def is_choice(data: bytes) -> bool:
 
 
 def _without_comments(text: str) -> str:
-    """Empty the text values of a JSON object, unless they may hold further JSON."""
+    """Empty the text values of JSON objects, unless they may hold a further document."""
     try:
-        fields = json.loads(text)
+        document = json.loads(text, object_hook=_empty_comments)
+        return json.dumps(document, ensure_ascii=False) if isinstance(document, dict) else text
     except (ValueError, RecursionError):
         return text
-    if not isinstance(fields, dict):
-        return text
-    comment_names = [name for name, value in fields.items() if isinstance(value, str) and not _NESTING.search(value)]
-    return json.dumps(fields | dict.fromkeys(comment_names, ""), ensure_ascii=False)
+
+
+def _empty_comments(fields: dict[str, object]) -> dict[str, object]:
+    for name, value in fields.items():
+        if isinstance(value, str):
+            fields[name] = f";{value}" if _NESTING.search(value) else ""  # a field's name can follow the separator
+    return fields
 
 
 def _is_misspelling(name: str) -> bool:

@@ -124,6 +124,11 @@ def test_dataclass_that_is_also_a_dict_converts_as_before():
     assert converted(copy_row({"value": hybrid}), FIELDS[3]) == converted({"value": hybrid}, FIELDS[3])
 
 
+def test_dataclass_that_acts_as_a_number_is_still_one():
+    number = dataclasses.make_dataclass("Number", ["count"], namespace={"__index__": lambda self: self.count})(7)
+    assert converted(copy_row({"value": number}), pa.field("value", pa.int64())) == [7]
+
+
 def test_members_of_a_copied_set_are_converted():
     field = pa.field("value", pa.list_(pa.string()))
     assert converted(copy_row({"value": {uuid.UUID(int=1)}}), field) == [[str(uuid.UUID(int=1))]]

@@ -16,7 +16,6 @@ from collections.abc import Callable, KeysView, Mapping, ValuesView
 from datetime import date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
-from os import PathLike
 from types import NoneType
 from typing import Any, TypeVar, cast
 from uuid import UUID
@@ -26,6 +25,7 @@ from jjq.columns.coercion import ObjectFields, as_mapping
 Value = TypeVar("Value")
 
 _IMMUTABLE_TYPES = frozenset({NoneType, bool, int, float, str, bytes, date, datetime, timedelta, Decimal, UUID})
+_VALUE_METHODS = ("__len__", "__index__", "__int__", "__float__", "__fspath__")
 _ARRAY_PACKAGES = ("numpy", "pandas")
 
 
@@ -64,8 +64,9 @@ def _copy(value: Any) -> Any:
 def _find_copier(kind: type) -> Callable[[Any], Any] | None:
     """Returns the function that copies the values of a class, or None if they are left as they are."""
     if dataclasses.is_dataclass(kind) or hasattr(kind, "model_fields"):
-        # What such a hybrid stands for depends on its column.
-        return None if issubclass(kind, (*_COPIERS, *_IMMUTABLE_TYPES, Enum, PathLike)) else _copy_object
+        # Whether a hybrid stands for its fields or for a value depends on its column.
+        is_hybrid = issubclass(kind, (*_IMMUTABLE_TYPES, Enum)) or any(hasattr(kind, name) for name in _VALUE_METHODS)
+        return None if is_hybrid else _copy_object
     for base, copier in _COPIERS.items():
         if issubclass(kind, base):
             return copier
@@ -98,9 +99,12 @@ def _copy_view(view: memoryview) -> memoryview:
     return view
 
 
-def _copy_object(instance: Any) -> ObjectFields:
+def _copy_object(instance: Any) -> Any:
     """Copies the fields of a dataclass or a pydantic model. Copying the object itself would run its own hooks."""
-    return ObjectFields(_copy_mapping(as_mapping(instance)))
+    try:
+        return ObjectFields(_copy_mapping(as_mapping(instance)))
+    except AttributeError:  # a field is not set, which the call then reports
+        return instance
 
 
 def _copy_if_possible(value: Value) -> Value:

@@ -274,6 +274,7 @@ MISENCODED_CHOICES = [
     '--b\r\nContent-Disposition: form-data; name="offsets"\r\n\r\n1\r\n--b--',
     "confirm=1&ofsets=1",
     "ids[]=1",
+    '{"event": {"body": "[1,2]"}}',
     '{"body": "offsets=1&offsets=2"}',
     '{"data": "offsets: 1"}',
     r'{"body": "{\"offsets\": 1}"}',
@@ -316,7 +317,7 @@ def test_body_that_chooses_no_dead_letters_revives_all(front: RunningServer) -> 
             for body in (
                 *ignored_bodies,
                 '{"reason": "bad offsets"}',
-                '{"a": {"note": "fixed, offset 5"}}',
+                '{"a": {"note": "Offset 5, fixed [A-1]"}}',
                 "confirm=1",
                 "retry",
             ):

@@ -29,7 +29,7 @@ _JSON_NAME = re.compile(r"[{,]([\w .-]++):")  # may have several words
 _MULTIPART_NAME = re.compile(r"form-data; *name=([\w.-]+)", re.IGNORECASE)
 _NUMBER_LIST = re.compile(r"(?:^|[:=\[])\s*+\[\s*+\d|\[\d*+\]=\d")
 _ONLY_NUMBERS = re.compile(r"[\s\[({@]*+\d[\d\s,;.\])}-]*+")
-_NESTING = re.compile(r"[{\[]|offsets?['\"]?\s*:|(?:^|&)offsets?=", re.IGNORECASE)
+_CHOICE_IN_TEXT = re.compile(r"offsets?['\"]?\s*:|(?:^|&)offsets?=|\[\s*\d", re.IGNORECASE)
 _UNSERIALISED_OBJECT = "[object Object]"  # what JavaScript's `fetch` sends if its body is an object
 
 
@@ -47,7 +47,7 @@ def is_choice(data: bytes) -> bool:
 
 
 def _without_comments(text: str) -> str:
-    """Empty the text values of JSON objects, unless they may hold a further document."""
+    """Remove the prose from the text values of JSON objects."""
     try:
         document = json.loads(text, object_hook=_empty_comments)
         return json.dumps(document, ensure_ascii=False) if isinstance(document, dict) else text
@@ -56,9 +56,10 @@ def _without_comments(text: str) -> str:
 
 
 def _empty_comments(fields: dict[str, object]) -> dict[str, object]:
+    """Replace each text value with a list of numbers if it has a choice, and otherwise with nothing."""
     for name, value in fields.items():
         if isinstance(value, str):
-            fields[name] = f";{value}" if _NESTING.search(value) else ""  # a field's name can follow the separator
+            fields[name] = [0] if _CHOICE_IN_TEXT.search(value) else ""
     return fields
 
 

@@ -30,6 +30,11 @@ class RequestCounters:
         with self.mutex:
             self.running_counts[operation] += 1
 
+    def withdraw(self, operation: str) -> None:
+        """Undo `begin` for a request that will begin again."""
+        with self.mutex:
+            self.running_counts[operation] -= 1
+
     def end(self, operation: str, result: str, seconds: float) -> None:
         """Count a finished request. `result` is an HTTP status, or for Flight an error code or "ok"."""
         # Find the bucket before taking the mutex. A call under the mutex could give up the GIL, and all other requests
@@ -61,11 +66,15 @@ class ConcurrencyLimit:
         self._message = f"the broker has reached {setting} ({limit:,}); try again later"
         self._retry_after = retry_after
 
-    def __enter__(self) -> None:
+    def acquire(self) -> None:
+        """Raises TooManyRequests."""
         self._users.append(None)
         if len(self._users) > self._limit:
             self._users.pop()
             raise TooManyRequests(self._message, retry_after=self._retry_after)
 
-    def __exit__(self, *_: object) -> None:
+    def release(self, *_: object) -> None:
         self._users.pop()
+
+    __enter__ = acquire
+    __exit__ = release

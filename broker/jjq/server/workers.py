@@ -27,7 +27,6 @@ class WorkKind(enum.Enum):
 
     READ = enum.auto()
     WRITE = enum.auto()
-    SHARED_WRITE = enum.auto()  # these threads may be confined to one core
     LARGE_WRITE = enum.auto()
     OTHER = enum.auto()
 

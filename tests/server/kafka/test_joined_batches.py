@@ -147,7 +147,7 @@ def while_decoding(monkeypatch, send):
 @pytest.fixture
 def producing(broker, monkeypatch):
     """A connection whose idempotent producer has written its first batch. Its requests count as large."""
-    monkeypatch.setattr("jjq.server.kafka.session._LOOP_BYTES", 0)
+    monkeypatch.setattr("jjq.server.kafka.direct._LOOP_BYTES", 0)
     broker.store.create_topic("t")
     wire = broker.wire()
     assert wire.produce("t", sequenced(0)).base_offset == 0

@@ -17,7 +17,7 @@ import jjq
 from jjq.directory.sqlite import SqliteDriver
 from jjq.postgres.notifications import Notifications
 from jjq.server.auth.tokens import TokenFile
-from jjq.server.kafka import live_fetch
+from jjq.server.kafka import live_plan
 from jjq.server.kafka.codes import Code
 from jjq.storage.tailing import tail_caches
 from jjq.system import files, notification
@@ -112,7 +112,7 @@ def counting_work():
             (SqliteDriver, "rows"),
             (SqliteDriver, "snapshot"),
             (files, "pread"),
-            (live_fetch, "encode_recent"),
+            (live_plan, "encode_recent"),
         ]:
             count(*each)
         yield work

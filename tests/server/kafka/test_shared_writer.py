@@ -36,7 +36,7 @@ def outcome(wire):
 @contextlib.contextmanager
 def stalled(monkeypatch, wires, partitions):
     """Stall a round of `t` in its sync, while the other connections each send a batch. Yields the synced files."""
-    sync, wait, syncs, waits, resume = files.datasync, SharedWriter.wait_for_round, [], [], threading.Event()
+    sync, wait, syncs, waits, resume = files.datasync, SharedWriter.call_when_ready, [], [], threading.Event()
 
     def stall_once(fd):
         syncs.append(fd)
@@ -46,7 +46,7 @@ def stalled(monkeypatch, wires, partitions):
     monkeypatch.setattr(files, "datasync", stall_once)
     wires[0].send("Produce", **produce_fields("t", batch([b"slow"]), 3))
     until(lambda: syncs)
-    monkeypatch.setattr(SharedWriter, "wait_for_round", lambda *given: waits.append(1) or wait(*given))
+    monkeypatch.setattr(SharedWriter, "call_when_ready", lambda *given: waits.append(1) or wait(*given))
     try:
         for number, partition in enumerate(partitions, 1):
             wires[number].send("Produce", **produce_fields("t", batch([b"%d" % number]), partition))
@@ -101,7 +101,7 @@ def test_generated_requests_get_the_same_results_as_in_threads_of_their_own(brok
         return [isinstance(reply, int) or reply for reply in replies], by_producer
 
     shared = results("t")
-    monkeypatch.setattr("jjq.server.kafka.session._LOOP_BYTES", 0)
+    monkeypatch.setattr("jjq.server.kafka.direct._LOOP_BYTES", 0)
     assert results("u") == shared
     assert set(shared[0]) == {True, "OUT_OF_ORDER_SEQUENCE_NUMBER"}
 

@@ -290,7 +290,7 @@ class Guard:
         self._clock = clock
         self.dead_letter_routes: Callable[[str], list[tuple[str, str]]] = lambda _: []  # set once the store is open
         self._mutex = threading.Lock()
-        self._subscriptions = ConcurrencyLimit(settings.max_subscriptions, "max_subscriptions", retry_after=1.0)
+        self.subscriptions = ConcurrencyLimit(settings.max_subscriptions, "max_subscriptions", retry_after=1.0)
         self.memory = RequestMemory(settings.request_memory_bytes)
         self._buckets: dict[tuple[str, str], _RateBucket] = {}
         self._file = tokens or TokenFile(settings.tokens_file)
@@ -416,7 +416,7 @@ class Guard:
 
     def subscription_slot(self, caller: Caller) -> ConcurrencyLimit:
         """Return a context to hold while a client streams or waits for records."""
-        return self._subscriptions
+        return self.subscriptions
 
     def audit(self, caller: Caller, action: str, topic: str | None, **details: Any) -> None:
         """Log an administrative operation before it runs. `action` is a key of PERMISSION_FOR."""

@@ -64,7 +64,7 @@ PRODUCE = _api("Produce", 0, (0, 8),
 _api("InitProducerId", 22, (0, 4), flexible=2,
     request="transactional_id?:string transaction_timeout_ms:int32 producer_id@3:int64=-1 producer_epoch@3:int16=-1",
     response="throttle_time_ms:int32 error_code:int16 producer_id:int64=-1 producer_epoch:int16")
-_api("Fetch", 1, (4, 11),
+FETCH = _api("Fetch", 1, (4, 11),
     request="""replica_id:int32 max_wait_ms:int32 min_bytes:int32 max_bytes:int32 isolation_level:int8
         session_id@7:int32 session_epoch@7:int32=-1
         topics:[topic:string partitions:[partition:int32 current_leader_epoch@9:int32=-1 fetch_offset:int64

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import logging
 import ssl
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, cast
 
 from jjq.errors import JjqError, Unauthorized
 from jjq.server.kafka.codes import ProtocolError
+from jjq.server.kafka.direct import DirectRequests, Step
 from jjq.server.kafka.session import KafkaSession
 from jjq.server.memory import CHECK_S, TOO_SLOW, Reservation
 from jjq.server.tcp import start_tls
@@ -26,10 +28,14 @@ _INPUT_BYTES = 4 << 20  # reading pauses when this much awaits execution
 _PREFIX_BYTES = 4
 _CLOSE_S = 5.0
 _ARRIVAL_S = 0.002  # how long a write waits for the next request, so that they share a sync
+_DELAYING = "it is delaying requests while others wait for request_memory_bytes"
 
 
 class KafkaConnection(asyncio.Protocol):
-    """Answers requests in order. It executes none while the client is not reading its responses."""
+    """Answers requests in order. It executes none while the client is not reading its responses.
+
+    Its task serves one request at a time. While that task is idle, callbacks may serve a direct request instead.
+    """
 
     transport: asyncio.Transport
 
@@ -40,6 +46,7 @@ class KafkaConnection(asyncio.Protocol):
         self._tls = tls
         self.memory = memory
         self._input = bytearray()
+        self._frames: deque[bytes] = deque()
         self._taken_bytes = 0  # the size of the frames that were last moved out of the input
         self._awaited_frame_bytes = 0  # the size of an incomplete frame that is within the limit
         self._state_changed = asyncio.Event()
@@ -52,6 +59,10 @@ class KafkaConnection(asyncio.Protocol):
         self._answering_task: asyncio.Task[Any] | None = None
         self._watchdog: asyncio.TimerHandle | None = None
         self._is_delaying = False
+        self._direct: DirectRequests | None = None
+        self._is_idle = False  # the task is waiting for the socket or for a direct request
+        self._is_starting = False  # a direct request
+        self._resumed_step: tuple[Step, bool] | None = None  # the rest of a direct request, and whether it may wait
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = self._socket_transport = cast(asyncio.Transport, transport)
@@ -68,8 +79,52 @@ class KafkaConnection(asyncio.Protocol):
         if must_pause := len(self._input) >= self._input_limit() or not self.memory.has_room:
             self.transport.pause_reading()
         # Wake the serving task only if reading paused, a frame may be complete, or the reservation became large.
-        if must_pause or len(self._input) >= self._awaited_frame_bytes or was_large != self.memory.is_large:
+        if must_pause or was_large != self.memory.is_large:
             self._state_changed.set()
+        elif len(self._input) >= self._awaited_frame_bytes:
+            self._advance()
+
+    def _advance(self) -> None:
+        """Start the next request from this callback if possible, and wake the task if it has anything to do."""
+        session = self._session
+        direct = self._direct
+        if session is None or direct is None or not self._is_idle:
+            self._state_changed.set()
+            return
+        if direct.is_running:
+            return
+        if (self._frames or self._input) and not self._needs_task(session):
+            with contextlib.suppress(ProtocolError):  # the task gets it again
+                if not self._frames:
+                    self.take_frames(session, self._frames)
+                if self._frames and self._start_direct(direct) and direct.is_running:
+                    return
+        if self._frames or self._input or self._needs_task(session):
+            self._state_changed.set()
+        else:
+            session.throttle.reset()
+
+    def _needs_task(self, session: KafkaSession) -> bool:
+        is_sending = not self._is_writable or session.responses.size > 0
+        is_ending = self._input_ended or session.has_failed
+        return is_sending or is_ending or self._resumed_step is not None or self.memory.is_large
+
+    def _start_direct(self, direct: DirectRequests) -> bool:
+        self._is_starting = True
+        try:
+            return direct.start()
+        finally:
+            self._is_starting = False
+
+    def respond(self, output: Sequence[bytes | bytearray]) -> None:
+        assert self._session is not None
+        self._send(self._session, output)
+        if not self._is_starting:
+            self._advance()
+
+    def resume_in_task(self, step: Step, *, may_wait: bool) -> None:
+        self._resumed_step = step, may_wait
+        self._state_changed.set()
 
     def _input_limit(self) -> int:
         established = self._session is not None and self._session.is_established
@@ -98,10 +153,11 @@ class KafkaConnection(asyncio.Protocol):
 
     async def serve(self, session: KafkaSession, host: str) -> None:
         self._session = session
+        self._direct = direct = DirectRequests(session, self, self._frames)
         try:
             await session.start()
             await self._start_reading()
-            await self._serve_requests(session)
+            await self._serve_requests(session, direct)
         except (ProtocolError, Unauthorized) as error:
             log.info("closing the connection of %s: %s", host, error)
         except JjqError as error:  # the client connects again and retries
@@ -111,6 +167,7 @@ class KafkaConnection(asyncio.Protocol):
         except Exception:
             log.exception("a Kafka connection failed")
         finally:
+            direct.close()
             self.memory.close()
             try:
                 if not self.transport.is_closing():
@@ -139,11 +196,22 @@ class KafkaConnection(asyncio.Protocol):
             raise ConnectionAbortedError("the client left during the TLS handshake")
         self.transport = tls_transport
 
-    async def _serve_requests(self, session: KafkaSession) -> None:
+    async def _serve_requests(self, session: KafkaSession, direct: DirectRequests) -> None:
         """Read and answer requests in order, until the input ends, the session fails or the client times out."""
-        frames: deque[bytes] = deque()
+        frames = self._frames
         while not session.has_failed:
             self._state_changed.clear()
+            if direct.is_running:
+                if direct.is_waiting and self._input_ended:
+                    return
+                await self._wait_for_direct(direct)
+                continue
+            if self._resumed_step is not None:
+                step, may_wait = self._resumed_step
+                self._resumed_step = None
+                if (may_wait and self._input_ended) or not await self._run_step(session, step, may_wait):
+                    return
+                continue
             if session.responses.size and not self._unsent_bytes():
                 # All responses have been sent, so release their memory.
                 session.responses.settle()
@@ -152,7 +220,7 @@ class KafkaConnection(asyncio.Protocol):
             if frames and self._input_ended and session.may_wait(frames[0]):
                 return
             if frames and self._is_writable:
-                if not await self._answer_requests(session, frames):
+                if not await self._answer_requests(session, direct):
                     return
                 continue
             if self._input_ended:
@@ -162,41 +230,58 @@ class KafkaConnection(asyncio.Protocol):
             if not await self._wait_for_socket(session):
                 return
 
-    async def _answer_requests(self, session: KafkaSession, frames: deque[bytes]) -> bool:
-        """Execute at least one request from `frames`, and write the responses.
+    async def _wait_for_direct(self, direct: DirectRequests) -> None:
+        """Wait for a change while a direct request runs. Raises ProtocolError if it holds memory that others need."""
+        if direct.is_waiting and self.memory.is_overdue:
+            raise ProtocolError(_DELAYING)
+        await self._idle(CHECK_S if self.memory.is_large else _PAUSE_S)
 
-        Returns False if the request was abandoned because the connection is closing.
-        """
-        task = self._answering_task = asyncio.current_task()
-        assert task is not None
+    async def _answer_requests(self, session: KafkaSession, direct: DirectRequests) -> bool:
+        """Begin at least one request of the frames. Returns False if it was abandoned because the connection is closing."""
+        frames = self._frames
+        if self._start_direct(direct):
+            await asyncio.sleep(0)  # other connections need their turn
+            return True
+        may_wait = session.may_wait(frames[0])
         # A request such as Fetch can wait for as long as its client likes. Release its frame's memory first, so that
         # the wait does not keep the memory budget overdrawn.
-        if session.may_wait(frames[0]):
-            self._waiting_task = task
+        if may_wait:
             self.memory.settle(len(self._input) + self._taken_bytes - len(frames[0]))
+        return await self._run_step(session, functools.partial(session.step, frames, self), may_wait)
+
+    async def _run_step(self, session: KafkaSession, step: Step, may_wait: bool) -> bool:
+        """Execute requests, and write the responses. Returns False if they were abandoned."""
+        task = self._answering_task = asyncio.current_task()
+        assert task is not None
+        if may_wait:
+            self._waiting_task = task
         self._watchdog = self._watchdog or asyncio.get_running_loop().call_later(CHECK_S, self._check_delay, session)
         try:
-            output = await session.step(frames, self)
+            output = await step()
         except asyncio.CancelledError:
             was_cancelled_elsewhere = not (self._input_ended or self._is_delaying) or task.uncancel()
             if was_cancelled_elsewhere:
                 raise
             if self._is_delaying:
-                raise ProtocolError("it is delaying requests while others wait for request_memory_bytes") from None
+                raise ProtocolError(_DELAYING) from None
             return False
         finally:
             self._answering_task = self._waiting_task = None
+        self._send(session, output)
+        if self._frames:
+            await asyncio.sleep(0)  # a request may finish without waiting, and other connections need their turn
+        return True
+
+    def _send(self, session: KafkaSession, output: Sequence[bytes | bytearray]) -> None:
+        """End the running requests: release their memory, and write their responses."""
         self._active_at = time.monotonic()
-        buffered_bytes = len(self._input) + (self._taken_bytes if frames else 0)
-        self.memory.settle(buffered_bytes)
+        if not self.memory.is_closed:
+            self.memory.settle(len(self._input) + (self._taken_bytes if self._frames else 0))
         if output and not self.transport.is_closing():
             data = memoryview(output[0] if len(output) == 1 else b"".join(output))  # slicing a view copies nothing
             if session.responses.size:
                 session.responses.settle(self._unsent_bytes() + len(data))
             self.transport.write(data)
-        if frames:
-            await asyncio.sleep(0)  # a request may finish without waiting, and other connections need their turn
-        return True
 
     def _check_delay(self, session: KafkaSession) -> None:
         """Abandon the running request if it holds memory that others need."""
@@ -286,9 +371,14 @@ class KafkaConnection(asyncio.Protocol):
             raise ProtocolError(TOO_SLOW)
         # A connection that holds much request memory, or any response memory, is checked at short intervals.
         timeout_s = min(timeout_s, CHECK_S) if self.memory.is_large or session.responses.size else timeout_s
+        await self._idle(timeout_s)
+        return True
+
+    async def _idle(self, timeout_s: float) -> None:
         timer = asyncio.get_running_loop().call_later(timeout_s, self._state_changed.set)
+        self._is_idle = True
         try:
             await self._state_changed.wait()
         finally:
+            self._is_idle = False
             timer.cancel()
-        return True

@@ -19,8 +19,8 @@ from jjq.server.kafka import idle_epochs
 from jjq.server.kafka.codes import Code, KafkaError
 from jjq.server.kafka.epochs import check_epoch, epoch_of, new_topic_delay_s
 from jjq.server.kafka.fetch_encoding import METADATA, encode_stored
-from jjq.server.kafka.live_fetch import fetch_live
 from jjq.server.kafka.messages import Reply, Request
+from jjq.server.kafka.parked_fetch import MAX_WAIT_S
 from jjq.server.kafka.records import Buffer, encode_gap
 from jjq.server.kafka.state import Client, FetchPosition, check_partition
 from jjq.server.memory import SMALL_BYTES
@@ -39,7 +39,6 @@ from jjq.server.operations.limits import RESPONSE_BYTES
 
 _MIN_RECORD_BYTES = 8
 _MAX_ROWS = 1 << 16  # from one partition in one read
-_MAX_WAIT_S = 60.0
 _LIVE_BYTES = 256 << 10  # after a larger response, the next is unlikely to be in memory
 _MEMORY_SHARE = 8  # a response may take the free budget divided by this number
 _MEMORY_RETRY_S = 0.5
@@ -76,7 +75,6 @@ class _PendingFetch:
         body = request.body
         self._request = request
         self._version = request.version
-        client.idle_replies.clear()
         self._client = client
         self._waiting_read = waiting_read
         self._min_bytes = max(body.min_bytes, 1)
@@ -411,12 +409,9 @@ async def fetch(client: Client, request: Request) -> Reply:
     """
     if request.body.session_id:
         return {"error_code": Code.FETCH_SESSION_ID_NOT_FOUND}
-    wait_s = min(request.body.max_wait_ms / 1000, _MAX_WAIT_S)
-    if client.is_live and wait_s > 0:
-        deadline = time.monotonic() + wait_s
-        if (reply := await fetch_live(client, request, deadline)) is not None:
-            return reply
-        wait_s = deadline - time.monotonic()
+    wait_s = min(request.body.max_wait_ms / 1000, MAX_WAIT_S)
+    if wait_s > 0:  # it may already have waited as a live fetch
+        wait_s -= time.monotonic() - client.request_started_at
     with internals(client.state.store).waiting_read(wait_s) as waiting_read, contextlib.ExitStack() as cleanup:
         pending_fetch = _PendingFetch(client, request, waiting_read)
         first_attempt = waiting_read.next_attempt()
@@ -426,5 +421,5 @@ async def fetch(client: Client, request: Request) -> Reply:
             cleanup.enter_context(client.state.guard.subscription_slot(client.caller))
         except TooManyRequests:  # this client polls instead of being notified
             await asyncio.sleep(waiting_read.remaining_s)
-        await waiting_read.until_in_thread(pending_fetch.poll, lambda: pending_fetch.retry_delay_s or _MAX_WAIT_S)
+        await waiting_read.until_in_thread(pending_fetch.poll, lambda: pending_fetch.retry_delay_s or MAX_WAIT_S)
         return pending_fetch.reply()

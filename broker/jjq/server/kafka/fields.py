@@ -247,9 +247,6 @@ def _value_writer(field: Field, version: int, flexible: bool) -> FieldWriter:
             chunks.append(encode_length(-1))
         elif write_element is not None:
             chunks.append(encode_length(len(value)))
-            if field.fields and value and type(value[0]) is bytes:  # structs that are already encoded
-                chunks += value
-                return
             for element in value:
                 write_element(element, chunks)
         elif code is not None:

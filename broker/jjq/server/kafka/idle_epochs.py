@@ -6,8 +6,6 @@ reconnecting, it would then continue at its old offset in a replaced topic.
 
 from __future__ import annotations
 
-from typing import Any
-
 from jjq.server.kafka.codes import Code, KafkaError
 from jjq.server.kafka.epochs import NO_EPOCH, is_jjq_epoch
 from jjq.server.kafka.messages import Reply, Request
@@ -39,11 +37,13 @@ def add_empty_batches(fetch: Request, reply: Reply) -> None:
     for topic, topic_reply in zip(fetch.body.topics, reply.get("responses", ()), strict=False):
         for partition_request, partition in zip(topic.partitions, topic_reply["partitions"], strict=True):
             if not (partition.get("error_code") or partition.get("records")):
-                partition["records"] = empty_batch(partition_request)
+                partition["records"] = empty_batch(
+                    partition_request.fetch_offset, partition_request.current_leader_epoch
+                )
 
 
-def empty_batch(query: Any) -> bytes:
-    """The records for an idle partition of a request."""
-    if query.fetch_offset > 0 and is_jjq_epoch(query.current_leader_epoch):
-        return encode_gap(query.fetch_offset, query.current_leader_epoch, with_marker=False)
+def empty_batch(offset: int, client_epoch: int) -> bytes:
+    """The records for a partition that is idle at an offset."""
+    if offset > 0 and is_jjq_epoch(client_epoch):
+        return encode_gap(offset, client_epoch, with_marker=False)
     return b""

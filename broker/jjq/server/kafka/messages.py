@@ -7,10 +7,10 @@ import struct
 from typing import Any, NamedTuple
 
 from jjq.server.kafka import fields
-from jjq.server.kafka.apis import API_VERSIONS, APIS, PRODUCE, Api
+from jjq.server.kafka.apis import API_VERSIONS, APIS, FETCH, PRODUCE, Api
 from jjq.server.kafka.codes import ProtocolError
 
-__all__ = ["APIS", "PRODUCE"]
+__all__ = ["APIS", "FETCH", "PRODUCE"]
 
 # Fields by their snake-case names, with lists of dicts for arrays; omitted ones get defaults. Bytes may be a list of
 # chunks.
@@ -67,19 +67,6 @@ def encode(request: Request, reply: Reply) -> bytearray:
     frame = bytearray().join(chunks)
     struct.pack_into(">ii", frame, 0, len(frame) - 4, request.correlation_id)
     return frame
-
-
-def encode_partition(request: Request, reply: Reply) -> bytes:
-    """Encode one partition of a response. A reply may list such values instead of dicts."""
-    chunks: list[bytes] = []
-    _partition_writer(request.api, request.version)(reply, chunks)
-    return b"".join(chunks)
-
-
-@functools.cache
-def _partition_writer(api: Api, version: int) -> fields.FieldWriter:
-    (partitions_field,) = (inner for outer in api.response for inner in outer.fields if inner.name == "partitions")
-    return fields.writer(partitions_field.fields, version, version >= api.first_flexible)
 
 
 @functools.cache

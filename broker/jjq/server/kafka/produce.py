@@ -6,7 +6,6 @@ Most of the cost is per batch, so a partition's small batches are also decoded t
 from __future__ import annotations
 
 import functools
-import itertools
 import math
 import secrets
 from collections import deque
@@ -43,6 +42,7 @@ from jjq.server.kafka.records import (
 from jjq.server.kafka.small_batches import SMALL_BYTES
 from jjq.server.kafka.state import Client, FailedBatches, check_partition
 from jjq.server.kafka.transactions import buffering, coordinator
+from jjq.server.kafka.writer import OnWritten
 from jjq.server.memory import Reservation
 from jjq.server.operations.internals import internals, store_time_us
 from jjq.server.operations.limits import check_limit
@@ -352,28 +352,29 @@ class ProduceGroup:
         map_topics = map_concurrently if is_concurrent else map
         list(map_topics(lambda writes: self._append_to_topic(writes, may_block), by_topic.values()))
 
-    async def write_shared(self) -> bool:
-        """Write the remaining batches through the writer that all connections share, after `write` raised WouldBlock.
+    def submit_shared(self, on_written: OnWritten) -> bool:
+        """Pass the remaining batches to the writer that all connections share, after `write` raised WouldBlock.
 
-        Returns False, without writing, if the group must be written in a thread of its own.
+        Call `answer_shared` once it has called back. Returns False if the group must be written in a thread of its own.
         """
-        writer = self._client.state.writer
         groups = self._unanswered_by_topic().values()
         # After a correction, one name can occur with two topic IDs. The shared writer would not keep their order.
-        is_corrected = len({writes[0].topic.name for writes in groups}) < len(groups)
-        if is_corrected or not self._has_begun:
+        is_corrected = len(groups) > 1 and len({writes[0].topic.name for writes in groups}) < len(groups)
+        if is_corrected or not self._has_begun or not groups:
             return False
-        futures = [
-            writer.submit(writes[0].topic, self._unwritten_requests(writes), len(self.replies)) for writes in groups
-        ]
-        for future in futures:
-            await future
-        for write in itertools.chain(*groups):
-            error = write.request.error
-            self._answer_write(
-                write, _error_of(write.request, self._translate_failure(write.topic, error) if error else None)
-            )
+        on_topic_written = on_written if len(groups) == 1 else _after_all(len(groups), on_written)
+        writer = self._client.state.writer
+        for writes in groups:
+            writer.submit(writes[0].topic, self._unwritten_requests(writes), len(self.replies), on_topic_written)
         return True
+
+    def answer_shared(self) -> None:
+        """Fill in the replies of the batches that the shared writer has appended."""
+        for write in self._writes:
+            if not write.is_answered:
+                error = write.request.error
+                failure = self._translate_failure(write.topic, error) if error else None
+                self._answer_write(write, _error_of(write.request, failure))
 
     def _unanswered_by_topic(self) -> dict[str, list[_PartitionWrite]]:
         by_topic: dict[str, list[_PartitionWrite]] = {}
@@ -476,6 +477,18 @@ class ProduceGroup:
         failures[key] = FailedBatches(failures[key].first if continues else batch._replace(resumes=False), batch)
         if len(failures) > _MAX_FAILED_BATCHES:
             raise ProtocolError("too many batches have failed on this connection")
+
+
+def _after_all(count: int, on_written: OnWritten) -> OnWritten:
+    """Return a callback that passes on the last of `count` calls, with the first failure."""
+    failures: list[Exception | None] = []
+
+    def count_call(failure: Exception | None) -> None:
+        failures.append(failure)
+        if len(failures) == count:
+            on_written(next(filter(None, failures), None))
+
+    return count_call
 
 
 def _group_small_batches(batches: Sequence[_ReceivedBatch]) -> deque[list[_ReceivedBatch]]:

@@ -3,20 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import inspect
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from typing import Any, Protocol
 
-from jjq.base.blocking import WouldBlock, without_blocking
 from jjq.errors import TooManyRequests, Unauthorized
 from jjq.server.counters import RequestCounters
 from jjq.server.kafka import fetch, idle_epochs, logs, offsets, produce, topics
 from jjq.server.kafka.codes import Code, ProtocolError, storage_error_in
 from jjq.server.kafka.groups.coordinator import GroupCoordinator, find_coordinator
-from jjq.server.kafka.messages import APIS, PRODUCE, Reply, Request, api_of, decode, encode
+from jjq.server.kafka.messages import APIS, FETCH, PRODUCE, Reply, Request, api_of, decode, encode
 from jjq.server.kafka.state import Client
 from jjq.server.kafka.throttle import Throttle
 from jjq.server.kafka.transactions import coordinator as transactions
@@ -24,6 +22,7 @@ from jjq.server.kafka.transactions import inspection, retries
 from jjq.server.memory import Reservation
 from jjq.server.workers import LARGE_WRITE_BYTES, WorkKind, work_kind
 
+Exchange = tuple[Request, Reply]
 Handler = Callable[[Client, Request], Any]  # a coroutine function runs on the event loop, and any other in a thread
 
 _WORK_BY_API = {
@@ -36,7 +35,6 @@ _MECHANISM = "PLAIN"
 _HANDSHAKE_BYTES = 64 << 10  # the largest frame before authentication
 _CONTROL_BYTES = 8 << 20  # the largest frame without records
 _INLINE_BYTES = 16 << 10  # larger frames are decoded in a thread
-_LOOP_BYTES = LARGE_WRITE_BYTES  # of produce requests that the event loop decodes
 
 
 class PendingInput(Protocol):
@@ -99,9 +97,9 @@ class KafkaSession:
     def __init__(
         self, client: Client, handlers_by_api: dict[str, Handler], requests: RequestCounters, memory: Reservation
     ) -> None:
-        self._client = client
+        self.client = client
         self._handlers = handlers_by_api
-        self._requests = requests
+        self.requests = requests
         self._memory = memory
         self._sasl_version: int | None = None  # of the handshake, while its token is awaited
         self._allows_anonymous = False  # the broker had no tokens when the client connected
@@ -112,19 +110,24 @@ class KafkaSession:
         self.is_throttled = False  # it has written nothing of the running request, which can be abandoned
         self.is_established = False  # the client has authenticated, or need not
         self.has_failed = False  # close after sending the output
+        self.before_fetch: Callable[[], None] = lambda: None
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether the next frame is an ordinary request of an admitted client."""
+        return self.is_established and self._sasl_version is None
 
     async def start(self) -> None:
-        self._allows_anonymous = not await asyncio.to_thread(lambda: self._client.state.guard.needs_tokens)
+        self._allows_anonymous = not await asyncio.to_thread(lambda: self.client.state.guard.needs_tokens)
 
     def close(self) -> None:
         self.responses.close()
-        self._client.stop_tailing()
 
     def frame_limit(self, start: bytes) -> int:
         """The largest frame that begins with these two bytes."""
         if not (self._allows_anonymous or self.is_established):
             return _HANDSHAKE_BYTES
-        limit = self._client.state.settings.max_request_bytes
+        limit = self.client.state.settings.max_request_bytes
         return limit if api_of(start) is PRODUCE else min(limit, _CONTROL_BYTES)
 
     @staticmethod
@@ -139,25 +142,60 @@ class KafkaSession:
             return [] if self.has_failed else [bytearray(4)]
         api = api_of(frames[0])
         name = "unknown" if api is None else api.name
-        start_time = time.monotonic()
-        last_outcome = "closed"
-        work_kind.set(_WORK_BY_API.get(name, WorkKind.OTHER))
-        self._requests.begin(name)
-        try:
-            replies = await (
-                self._produce(frames, source) if api is PRODUCE else self._answer_request(frames.popleft(), source)
-            )
-            outcomes = [_recode_errors(*exchange).name.lower() for exchange in replies]
-            last_outcome = outcomes.pop()
-            # Several produce requests can be answered together, and each is counted in the metrics.
-            for outcome in outcomes:
-                self._requests.begin(name)
-                self._requests.end(name, outcome, time.monotonic() - start_time)
-        finally:
-            self._requests.end(name, last_outcome, time.monotonic() - start_time)
-        return [encode(*exchange) for exchange in replies if api is not PRODUCE or self._is_acknowledged(*exchange)]
+        started_at = time.monotonic()
+        if api is PRODUCE:
+            self._check_established()
+            return await self.resume_reading(self.new_produce_group(), frames, source, started_at)
+        return await self._run_request(name, started_at, self._answer_request(frames.popleft(), source, started_at))
 
-    async def _answer_request(self, frame: bytes, source: PendingInput) -> list[tuple[Request, Reply]]:
+    async def resume_fetch(self, frame: bytes, source: PendingInput, started_at: float) -> list[bytearray]:
+        """Like `step`, for a fetch that has left the live path."""
+        return await self._run_request(FETCH.name, started_at, self._answer_request(frame, source, started_at))
+
+    async def resume_reading(
+        self, group: produce.ProduceGroup, frames: deque[bytes], source: PendingInput, started_at: float
+    ) -> list[bytearray]:
+        """Like `step`, for a group of produce requests that may have been partly decoded."""
+
+        async def read_and_write() -> list[Exchange]:
+            return await self._finish_group(group, await self._read_and_write(group, frames, source), started_at)
+
+        return await self._run_request(PRODUCE.name, started_at, read_and_write())
+
+    async def resume_writing(
+        self, group: produce.ProduceGroup, rate_error: TooManyRequests | None, started_at: float
+    ) -> list[bytearray]:
+        """Like `step`, for a decoded group that is over its token's rate limit, or needs a thread of its own."""
+
+        async def write() -> list[Exchange]:
+            latest_error = rate_error or await asyncio.to_thread(self.throttle.write, group)
+            return await self._finish_group(group, latest_error, started_at)
+
+        return await self._run_request(PRODUCE.name, started_at, write())
+
+    async def _run_request(self, name: str, started_at: float, answer: Awaitable[list[Exchange]]) -> list[bytearray]:
+        outcome = "closed"
+        work_kind.set(_WORK_BY_API.get(name, WorkKind.OTHER))
+        self.requests.begin(name)
+        try:
+            outcome, output = self.encode_replies(name, await answer, started_at)
+        finally:
+            self.requests.end(name, outcome, time.monotonic() - started_at)
+        return output
+
+    def encode_replies(self, name: str, replies: list[Exchange], started_at: float) -> tuple[str, list[bytearray]]:
+        """Return the outcome of the last request, which the caller counts in the metrics, and all responses."""
+        outcomes = [_recode_errors(*exchange).name.lower() for exchange in replies]
+        last_outcome = outcomes.pop()
+        # Several produce requests can be answered together.
+        for outcome in outcomes:
+            self.requests.begin(name)
+            self.requests.end(name, outcome, time.monotonic() - started_at)
+        is_produce = name == PRODUCE.name
+        output = [encode(*exchange) for exchange in replies if not is_produce or self._is_acknowledged(*exchange)]
+        return last_outcome, output
+
+    async def _answer_request(self, frame: bytes, source: PendingInput, started_at: float) -> list[Exchange]:
         """Answer one request other than Produce.
 
         After a temporary error, the broker repeats a transaction's request for a client that would not retry it.
@@ -166,7 +204,7 @@ class KafkaSession:
         name = request.api.name
         if name == "ApiVersions":
             self.is_established |= self._allows_anonymous
-            self._client.needs_idle_epochs = idle_epochs.is_needed(request)
+            self.client.needs_idle_epochs = idle_epochs.is_needed(request)
             self._client_retries = retries.client_retries(request)
             return [(request, _answer_api_versions(request))]
         if name == "SaslHandshake":
@@ -174,8 +212,10 @@ class KafkaSession:
         if name == "SaslAuthenticate":
             return [(request, await asyncio.to_thread(self._authenticate, request.body.auth_bytes))]
         self._check_established()
-        self._client.request_started_at = time.monotonic()
-        deadline = self._client.request_started_at + retries.WAIT_S
+        if request.api is FETCH:
+            self.before_fetch()
+        self.client.request_started_at = started_at
+        deadline = started_at + retries.WAIT_S
         reply = await self._dispatch_request(request)
         while (
             name in retries.REQUESTS
@@ -194,12 +234,12 @@ class KafkaSession:
         handler = self._handlers[request.api.name]
         if not inspect.iscoroutinefunction(handler):
             return await asyncio.to_thread(self._run_handler, handler, request)
-        reply: Reply = await handler(self._client, request)
+        reply: Reply = await handler(self.client, request)
         return reply
 
     def _run_handler(self, handler: Handler, request: Request) -> Reply:
-        self._client.check_token()
-        reply: Reply = handler(self._client, request)
+        self.client.check_token()
+        reply: Reply = handler(self.client, request)
         return reply
 
     def _check_established(self) -> None:
@@ -207,44 +247,25 @@ class KafkaSession:
             raise ProtocolError("this broker needs a token; use SASL PLAIN with the token as the password")
         self.is_established = True
 
-    async def _produce(self, frames: deque[bytes], source: PendingInput) -> list[tuple[Request, Reply]]:
-        """Write the leading produce requests as one group, and return each request with its reply.
+    def new_produce_group(self) -> produce.ProduceGroup:
+        return produce.ProduceGroup(self.client, self._memory)
 
-        A small group for a directory store is decoded on the event loop, and takes in the requests that arrive while it
-        waits for the shared writer. A group that is over its token's rate limit waits and tries again.
-        """
-        self._check_established()
-        group = produce.ProduceGroup(self._client, self._memory)
-        state = self._client.state
-        start_time = time.monotonic()
-        is_small = state.is_local and _try_read_on_loop(group, frames)
-        if is_small:
-            await state.writer.wait_for_round(group.topics)
-            if source.has_input and not frames:
-                with contextlib.suppress(ProtocolError):
-                    source.take_frames(self, frames)
-                is_small = _try_read_on_loop(group, frames)
-        rate_error = await (self._write_small_group(group) if is_small else self._read_and_write(group, frames, source))
+    def record_group(self, group: produce.ProduceGroup, started_at: float) -> None:
+        """Record the size and duration of a group's first attempt to write."""
         self._last_group_size = len(group.replies)
-        state.small_batches.count(group.small_batch_topics, time.monotonic() - start_time)
+        self.client.state.small_batches.count(group.small_batch_topics, time.monotonic() - started_at)
+
+    async def _finish_group(
+        self, group: produce.ProduceGroup, rate_error: TooManyRequests | None, started_at: float
+    ) -> list[Exchange]:
+        """Return each request with its reply. A group that is over its token's rate limit waits and tries again."""
+        self.record_group(group, started_at)
         while rate_error is not None:
             self.is_throttled = True
             await self.throttle.wait(group, rate_error)
             self.is_throttled = False
             rate_error = await asyncio.to_thread(self.throttle.write, group)
         return group.replies
-
-    async def _write_small_group(self, group: produce.ProduceGroup) -> TooManyRequests | None:
-        """Write a small group, and return the rate-limit error if it must wait.
-
-        A change of thread costs more than a small append that needs no sync, so the event loop tries first.
-        """
-        with contextlib.suppress(WouldBlock):
-            return self.throttle.write(group, may_block=False)
-        if not await group.write_shared():
-            return await asyncio.to_thread(self.throttle.write, group)
-        self.throttle.announce(group)
-        return None
 
     async def _read_and_write(
         self, group: produce.ProduceGroup, frames: deque[bytes], source: PendingInput
@@ -297,7 +318,7 @@ class KafkaSession:
 
     def _answer_sasl_handshake(self, request: Request) -> Reply:
         code = Code.NONE
-        if self._client.is_authenticated or self._sasl_version is not None:
+        if self.client.is_authenticated or self._sasl_version is not None:
             code = Code.ILLEGAL_SASL_STATE
         elif request.body.mechanism != _MECHANISM:
             code = Code.UNSUPPORTED_SASL_MECHANISM
@@ -319,24 +340,13 @@ class KafkaSession:
         try:
             if len(sasl_fields) != 3:
                 raise Unauthorized("the SASL PLAIN message is malformed")
-            self._client.authenticate(sasl_fields[2])
+            self.client.authenticate(sasl_fields[2])
         except Unauthorized as error:
             reason = f"{error.message}; the SASL password must be a jjq token"
             return {"error_code": Code.SASL_AUTHENTICATION_FAILED, "error_message": reason}
         self.is_established = True
         self.has_failed = False
         return {"error_message": None}
-
-
-def _try_read_on_loop(group: produce.ProduceGroup, frames: deque[bytes]) -> bool:
-    """Decode on the event loop. Returns False if the group must be read and written in a thread."""
-    if sum(map(len, frames)) > _LOOP_BYTES:
-        return False
-    try:
-        without_blocking(group.read, frames)
-    except (WouldBlock, produce.NoMemory):
-        return False
-    return group.is_small
 
 
 def _answer_api_versions(request: Request) -> Reply:

@@ -16,12 +16,13 @@ from jjq.api.topic import Topic
 from jjq.base.urls import is_loopback
 from jjq.errors import Forbidden, JjqError, Unauthorized
 from jjq.format.sequences import ProducerSequence
-from jjq.model import PartitionOffsets, TopicOffsets, TopicRow
+from jjq.model import TopicOffsets, TopicRow
 from jjq.server.auth.guard import ANY, Caller, Guard
 from jjq.server.counters import RequestCounters
 from jjq.server.kafka.codes import Code, KafkaError, code_of
 from jjq.server.kafka.refusals import RefusalLog
 from jjq.server.kafka.small_batches import SmallBatchMonitor
+from jjq.server.kafka.wakeups import Wakeups
 from jjq.server.kafka.writer import SharedWriter
 from jjq.server.memory import RequestMemory, Reservation
 from jjq.server.operations.internals import (
@@ -38,7 +39,6 @@ from jjq.server.operations.shared_polls import SharedPolls
 from jjq.server.operations.topics import TopicHandles
 from jjq.server.settings import ServerSettings
 from jjq.store import Store
-from jjq.system.notification import Listener
 from jjq.wire import shorten_message
 
 log = logging.getLogger("jjq.server.kafka")
@@ -114,7 +114,8 @@ class ServerState:
         self._topics = TopicHandles(store.topic_on_first_use)
         self.forget_topic = self._topics.forget
         self.recent_topic = self._topics.get_and_track
-        self.writer = SharedWriter(store)
+        self.wakeups = Wakeups()
+        self.writer = SharedWriter(store, self.wakeups)
         self.small_batches = SmallBatchMonitor(store)
         self.polls = SharedPolls(store)
         self.transactions = transactions_of(store)
@@ -158,6 +159,7 @@ class ServerState:
             return self._address_lock is not None
 
     def close(self) -> None:
+        self.writer.close()
         if self._address_lock is not None:
             self._address_lock.close()
 
@@ -206,16 +208,6 @@ class FetchPosition(NamedTuple):
     row: TopicRow  # of that topic or one that it continues
 
 
-class IdleReply(NamedTuple):
-    """The encoded reply for a partition without new records, and all that it depends on."""
-
-    version: int
-    query: object
-    topic: Topic
-    offsets: PartitionOffsets
-    reply: bytes
-
-
 class FailedBatches(NamedTuple):
     """The refused batches of a producer's latest attempt in a partition.
 
@@ -245,13 +237,9 @@ class Client:
     fetch_count: int = 0
     needs_idle_epochs: bool = False
     fenced_epochs: dict[tuple[str, int], int] = field(default_factory=dict)  # see `idle_epochs.require_validation`
-    idle_replies: dict[tuple[str, int], IdleReply] = field(default_factory=dict)
     is_live: bool = False  # the last fetch reached the ends of its partitions
     # The IDs and creation times of the topics whose `new_topic_delay_s` has passed.
     settled_topics: set[tuple[str, int]] = field(default_factory=set)
-    listener: Listener | None = None  # keeps `tailed_partitions` in the tail cache between fetches
-    tailed_partitions: frozenset[tuple[str, int]] = frozenset()
-    tail_until: float = 0.0
     # The topic, partition and offset of a record that waits for memory.
     withheld_position: tuple[str, int, int] | None = None
     # The start of the current hour of each group's audited commits, and their number.
@@ -263,10 +251,6 @@ class Client:
         if self._caller is None:
             self._caller = self.state.guard.caller(None)
         return self._caller
-
-    def stop_tailing(self) -> None:
-        if self.listener is not None:
-            self.listener.close()
 
     def authenticate(self, secret: str) -> None:
         self._caller = self.state.guard.caller(secret)

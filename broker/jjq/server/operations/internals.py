@@ -58,7 +58,7 @@ from jjq.storage.contracts import InconclusiveSearch
 from jjq.storage.coordinator import Lock, Registration
 from jjq.storage.objects import ObjectUpload
 from jjq.storage.tailing.recent import RecentBatch
-from jjq.storage.tailing.tail_cache import PartitionKey, ReaderPosition, UnreadTail, Wait
+from jjq.storage.tailing.tail_cache import PartitionKey, ReaderPosition, Tail, TailCache, UnreadTail, Wait
 from jjq.storage.tailing.tail_caches import TailCaches
 from jjq.storage.tailing.waiting import WaitLoop, wait_for_records
 from jjq.store import Store
@@ -93,6 +93,8 @@ __all__ = [
     "StaleGeneration",
     "StaleSpill",
     "StoredTokens",
+    "Tail",
+    "TailCache",
     "TopicHolder",
     "TransactionConflict",
     "TransactionRow",

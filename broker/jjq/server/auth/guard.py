@@ -207,10 +207,10 @@ class Caller:
             return type(error)(error.message.partition("; ")[0], **error.details | {"hint": None})
         return error
 
-    def charge_rate_limit(self, records: int, bytes_: int) -> None:
-        """Charge a push to the rate limit, or raise TooManyRequests."""
+    def charge_rate_limit(self, records: int, bytes_: int) -> bool:
+        """Charge a push to the rate limit, or raise TooManyRequests. Returns whether the caller has a limit."""
         guard = self._require_guard()
-        guard.charge_rate_limit(guard.token(self._secret_hash), records, bytes_)
+        return guard.charge_rate_limit(guard.token(self._secret_hash), records, bytes_)
 
     def admit_push(self, topic: str, records: int, bytes_: int, *, named: bool = True) -> None:
         """Require write permission and charge the rate limit with one token lookup."""
@@ -380,16 +380,16 @@ class Guard:
         self._tokens = tokens
         log.info("tokens read", extra={"fields": {"tokens": sorted({token.name for token in tokens.values()})}})
 
-    def charge_rate_limit(self, token: Token | None, records: int, bytes_: int) -> None:
+    def charge_rate_limit(self, token: Token | None, records: int, bytes_: int) -> bool:
         """Charge a push to the token's rate limits, or raise TooManyRequests if a limit is used up.
 
         A token's own limits override the broker's defaults. Without authentication, `token` is None and all clients
-        share one limit.
+        share one limit. Returns whether any limit applies.
         """
         records_per_s = (token and token.records_per_s) or self._settings.token_records_per_s
         bytes_per_s = (token and token.bytes_per_s) or self._settings.token_bytes_per_s
         if records_per_s is None and bytes_per_s is None:
-            return
+            return False
         name = ANYBODY if token is None else token.name
         rates = {"records": records_per_s, "bytes": bytes_per_s}
         limits = {unit: rate for unit, rate in rates.items() if rate is not None}
@@ -407,6 +407,7 @@ class Guard:
                 )
             for unit, bucket in buckets.items():
                 bucket.take(amounts[unit])
+        return True
 
     def _get_bucket(self, name: str, unit: str, rate: float, now: float) -> _RateBucket:
         bucket = self._buckets.get((name, unit))

@@ -25,6 +25,7 @@ HANDSHAKE_S = 10.0  # for TLS and SASL together
 _PAUSE_S = 30.0  # longest pause within a frame, or in reading a response
 _IDLE_S = 600.0  # Kafka's default; clients close idle connections sooner
 _INPUT_BYTES = 4 << 20  # reading pauses when this much awaits execution
+_UNBUFFERED_BYTES = 4 << 10  # such a request takes less memory than its connection does anyway
 _PREFIX_BYTES = 4
 _CLOSE_S = 5.0
 _ARRIVAL_S = 0.002  # how long a write waits for the next request, so that they share a sync
@@ -62,6 +63,7 @@ class KafkaConnection(asyncio.Protocol):
         self._direct: DirectRequests | None = None
         self._is_idle = False  # the task is waiting for the socket or for a direct request
         self._is_starting = False  # a direct request
+        self._unbuffered_bytes = 0
         self._resumed_step: tuple[Step, bool] | None = None  # the rest of a direct request, and whether it may wait
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -72,8 +74,11 @@ class KafkaConnection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self._input_ended:  # the broker is stopping
             return
-        self._input += data
         self._active_at = time.monotonic()
+        is_one_frame = _PREFIX_BYTES + 2 <= len(data) == _PREFIX_BYTES + int.from_bytes(data[:_PREFIX_BYTES])
+        if is_one_frame and len(data) <= self._unbuffered_bytes and self._try_unbuffered(data):
+            return
+        self._input += data
         was_large = self.memory.is_large
         self.memory.grow(len(data))
         if must_pause := len(self._input) >= self._input_limit() or not self.memory.has_room:
@@ -84,6 +89,26 @@ class KafkaConnection(asyncio.Protocol):
         elif len(self._input) >= self._awaited_frame_bytes:
             self._advance()
 
+    def _try_unbuffered(self, data: bytes) -> bool:
+        """Start a small request without buffering or charging it, if the connection has nothing else to do."""
+        session = self._session
+        direct = self._direct
+        if session is None or direct is None or not self._is_idle or direct.running_api or self._has_work(session):
+            return False
+        self._frames.append(data[_PREFIX_BYTES:])
+        if not self._start_direct(direct):
+            self._frames.pop()
+            return False
+        if not direct.running_api and self._has_work(session):
+            self._state_changed.set()
+        return True
+
+    def _has_work(self, session: KafkaSession) -> bool:
+        """Whether any request, response or memory is pending, or the connection is ending."""
+        has_requests = bool(self._input or self._frames or self._resumed_step or self.memory.size)
+        is_sending = not self._is_writable or session.responses.size > 0
+        return has_requests or is_sending or self._input_ended or session.has_failed or session.throttle.is_delayed
+
     def _advance(self) -> None:
         """Start the next request from this callback if possible, and wake the task if it has anything to do."""
         session = self._session
@@ -91,23 +116,27 @@ class KafkaConnection(asyncio.Protocol):
         if session is None or direct is None or not self._is_idle:
             self._state_changed.set()
             return
-        if direct.is_running:
+        if direct.running_api:
             return
         if (self._frames or self._input) and not self._needs_task(session):
             with contextlib.suppress(ProtocolError):  # the task gets it again
                 if not self._frames:
                     self.take_frames(session, self._frames)
-                if self._frames and self._start_direct(direct) and direct.is_running:
-                    return
-        if self._frames or self._input or self._needs_task(session):
+                if self._frames:
+                    self._start_direct(direct)
+        if not direct.running_api and self._has_work(session):
             self._state_changed.set()
-        else:
-            session.throttle.reset()
 
     def _needs_task(self, session: KafkaSession) -> bool:
         is_sending = not self._is_writable or session.responses.size > 0
         is_ending = self._input_ended or session.has_failed
-        return is_sending or is_ending or self._resumed_step is not None or self.memory.is_large
+        return (
+            is_sending
+            or is_ending
+            or self._resumed_step is not None
+            or self.memory.is_large
+            or session.throttle.is_delayed
+        )
 
     def _start_direct(self, direct: DirectRequests) -> bool:
         self._is_starting = True
@@ -157,6 +186,7 @@ class KafkaConnection(asyncio.Protocol):
         try:
             await session.start()
             await self._start_reading()
+            self._unbuffered_bytes = min(_UNBUFFERED_BYTES, session.client.state.settings.max_request_bytes)
             await self._serve_requests(session, direct)
         except (ProtocolError, Unauthorized) as error:
             log.info("closing the connection of %s: %s", host, error)
@@ -201,7 +231,7 @@ class KafkaConnection(asyncio.Protocol):
         frames = self._frames
         while not session.has_failed:
             self._state_changed.clear()
-            if direct.is_running:
+            if direct.running_api:
                 if direct.is_waiting and self._input_ended:
                     return
                 await self._wait_for_direct(direct)
@@ -275,7 +305,7 @@ class KafkaConnection(asyncio.Protocol):
     def _send(self, session: KafkaSession, output: Sequence[bytes | bytearray]) -> None:
         """End the running requests: release their memory, and write their responses."""
         self._active_at = time.monotonic()
-        if not self.memory.is_closed:
+        if self.memory.size and not self.memory.is_closed:
             self.memory.settle(len(self._input) + (self._taken_bytes if self._frames else 0))
         if output and not self.transport.is_closing():
             data = memoryview(output[0] if len(output) == 1 else b"".join(output))  # slicing a view copies nothing

@@ -44,13 +44,9 @@ class DirectRequests:
         self._frames = frames
         self._state = session.client.state
         self._fetch = ParkedFetch(session.client, self)
-        self._running_api = ""  # the name of the request that is counted as running
+        self.running_api = ""  # the name of the running request, if any
         self._started_at = 0.0
         session.before_fetch = self._fetch.forget_positions
-
-    @property
-    def is_running(self) -> bool:
-        return bool(self._running_api)
 
     @property
     def is_waiting(self) -> bool:
@@ -63,7 +59,7 @@ class DirectRequests:
         api = api_of(frame)
         if not self._session.is_ready or not (api is FETCH or (api is PRODUCE and self._has_small_writes())):
             return False
-        self._running_api = api.name
+        self.running_api = api.name
         self._started_at = time.monotonic()
         self._session.requests.begin(api.name)
         try:
@@ -91,15 +87,15 @@ class DirectRequests:
         self._connection.resume_in_task(report, may_wait=False)
 
     def _count(self, outcome: str) -> None:
-        if self._running_api:
-            self._session.requests.end(self._running_api, outcome, time.monotonic() - self._started_at)
-            self._running_api = ""
+        if self.running_api:
+            self._session.requests.end(self.running_api, outcome, time.monotonic() - self._started_at)
+            self.running_api = ""
 
     def _withdraw(self) -> None:
         """Stop counting the running request, because the general path counts it."""
-        if self._running_api:
-            self._session.requests.withdraw(self._running_api)
-            self._running_api = ""
+        if self.running_api:
+            self._session.requests.withdraw(self.running_api)
+            self.running_api = ""
 
     # Fetch
 

@@ -102,6 +102,22 @@ class _Delivery(NamedTuple):
     tail: Tail | None
 
 
+def _find_changes(request: LiveRequest, oldest_check: float) -> list[tuple[_LiveTopic, _LivePartition]]:
+    """Return the partitions whose replies may be out of date. `TailCache.is_stale` is written out, for speed."""
+    changed_partitions = []
+    for topic, partitions in request.topics:
+        for partition in partitions:
+            cache = partition.cache
+            if (
+                cache is None
+                or cache.tail is not partition.tail
+                or cache.notice != cache.checked_notice
+                or cache.checked_at < oldest_check
+            ):
+                changed_partitions.append((topic, partition))
+    return changed_partitions
+
+
 class LivePlan:
     """One connection's partitions, while only live fetches move its positions. Used by one thread at a time."""
 
@@ -195,19 +211,17 @@ class LivePlan:
         Raises NotLive, without moving any position, if the fetch needs the general path. Without `may_block`, raises
         WouldBlock if it needs a thread.
         """
-        self._encodable_bytes = _RESPONSE_BYTES if may_block else _LOOP_BYTES
-        self._renew_handles(request, may_block)
         oldest_check = wait.oldest_check(now, self._tail_caches.watch.poll_s)
-        changed_partitions = [
-            (topic, partition)
-            for topic, partitions in request.topics
-            for partition in partitions
-            if partition.cache is None or not partition.cache.still_has(partition.tail, oldest_check)
-        ]
+        changed_partitions = _find_changes(request, oldest_check)
         if not (changed_partitions or wait.is_last):
             return None
+        self._encodable_bytes = _RESPONSE_BYTES if may_block else _LOOP_BYTES
+        if self._renew_handles(request, may_block):
+            changed_partitions = _find_changes(request, oldest_check)
         deliveries = self._read_tails(changed_partitions, wait, may_block)
-        size = sum([len(delivery.records) for delivery in deliveries.values()])
+        size = 0
+        for delivery in deliveries.values():
+            size += len(delivery.records)
         if size < request.settings.min_bytes and not wait.is_last:
             return None
         self.check_rights(request)
@@ -224,19 +238,22 @@ class LivePlan:
             if not self._client.caller.is_granted("read", topic.name):
                 raise NotLive
 
-    def _renew_handles(self, request: LiveRequest, may_block: bool) -> None:
-        """Give each topic its recent definition. Without `may_block`, use only cached handles, or raise WouldBlock.
+    def _renew_handles(self, request: LiveRequest, may_block: bool) -> bool:
+        """Give each topic its recent definition, and return whether any was renewed.
 
-        Raises NotLive if a topic is missing, or so new that its records may still be withheld.
+        Without `may_block`, it uses only cached handles, or raises WouldBlock. Raises NotLive if a topic is missing, or so new that its records may still be withheld.
         """
         state = self._client.state
         find_handle = state.topics(topic.name for topic, _ in request.topics).get if may_block else state.recent_topic
+        is_renewed = False
         for topic, _ in request.topics:
             handle = find_handle(topic.name)
             if handle is None:
                 raise NotLive if may_block else WouldBlock
             if handle.row is not topic.row:
                 self._adopt_handle(topic, handle)
+                is_renewed = True
+        return is_renewed
 
     def _adopt_handle(self, topic: _LiveTopic, shared_handle: Topic) -> None:
         handle = copy.copy(shared_handle).stay()  # a push moves the shared one to the successor of a corrected topic
@@ -260,7 +277,7 @@ class LivePlan:
                 raise NotLive
             positions.append((topic.row, partition.number, position.offset, position.lineage))
             cache = self._tail_caches.get(position.topic_id, partition.number)
-            earlier_tails.append((cache, cache and cache.tail))
+            earlier_tails.append((cache, None if cache is None else cache.tail))
         try:
             unread_tails = self._tail_caches.find_unread(positions, wait, may_block=may_block)
         except WouldBlock:
@@ -285,11 +302,12 @@ class LivePlan:
         """
         handle = topic.handle
         assert handle is not None
-        epoch = epoch_of(handle.created_at, partition.position.lineage)
+        assert topic.row is not None
+        epoch = epoch_of(topic.row.created_at, partition.position.lineage)
         if partition.client_epoch != epoch and is_jjq_epoch(partition.client_epoch):
             raise NotLive
         chunks = []
-        cache_key = "kafka", epoch, handle.schema_version, handle.config.timestamps
+        cache_key = "kafka", epoch, topic.row.schema_version, handle.config.timestamps
         for batch in tail.batches:
             if batch.base_offset < partition.position.offset:
                 raise NotLive

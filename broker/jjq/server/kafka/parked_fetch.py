@@ -184,12 +184,16 @@ class ParkedFetch:
         self._is_parked = True
         if not self._listener.add_callback(self._wake, wake_token):
             self._wake()
-        due_at = min(self._deadline + _TIMER_S, now + min(self._watch.poll_s, notification.safety_poll_s()))
-        if self._timer is None or due_at < self._timer_at:
-            if self._timer is not None:
-                self._timer.cancel()
-            self._timer = self._loop.call_later(due_at - now, self._on_timer)
-            self._timer_at = due_at
+        if self._timer is None or self._deadline + _TIMER_S < self._timer_at:
+            self._set_timer(now)
+
+    def _set_timer(self, now: float) -> None:
+        """Wake the fetch at its deadline, or earlier in case a notification is lost."""
+        if self._timer is not None:
+            self._timer.cancel()
+        poll_s = min(self._watch.poll_s, notification.safety_poll_s())
+        self._timer_at = min(self._deadline + _TIMER_S, now + poll_s)
+        self._timer = self._loop.call_later(self._timer_at - now, self._on_timer)
 
     def _on_timer(self) -> None:
         self._timer = None

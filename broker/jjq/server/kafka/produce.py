@@ -116,6 +116,7 @@ class ProduceGroup:
         self._has_begun = False  # it was charged to the token's rate, and may be partly written
         self._record_count = self._body_bytes = self._batch_count = 0
         self.replies: list[tuple[Request, Reply]] = []
+        self.may_be_limited = True  # False once its token is known to have no rate limit
         self.max_delay_s = math.inf  # how long the requests can wait without their client sending them again
 
     @property
@@ -341,7 +342,7 @@ class ProduceGroup:
         WouldBlock if a write would block; another call then writes the remaining batches.
         """
         if self._writes and not self._has_begun:
-            self._client.caller.charge_rate_limit(self._record_count, self._body_bytes)
+            self.may_be_limited = self._client.caller.charge_rate_limit(self._record_count, self._body_bytes)
             self._has_begun = True
         if self._transactional_id is not None and self._writes:
             self._buffer_in_transaction(self._transactional_id, may_block)
@@ -350,7 +351,7 @@ class ProduceGroup:
         # concurrent topics together in a second round trip.
         is_concurrent = len(by_topic) > 2 and not self._client.state.is_local
         map_topics = map_concurrently if is_concurrent else map
-        list(map_topics(lambda writes: self._append_to_topic(writes, may_block), by_topic.values()))
+        list(map_topics(functools.partial(self._append_to_topic, may_block=may_block), by_topic.values()))
 
     def submit_shared(self, on_written: OnWritten) -> bool:
         """Pass the remaining batches to the writer that all connections share, after `write` raised WouldBlock.

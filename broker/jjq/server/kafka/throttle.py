@@ -22,12 +22,14 @@ class Throttle:
 
     def __init__(self, client: Client) -> None:
         self._client = client
+        self.is_delayed = False  # since the last `reset`
         self._delayed_since: float | None = None
         self._refusal: KafkaError | None = None  # also for the waiting requests, which must not pass a refused one
         self._connection_closing = asyncio.Event()
 
     def reset(self) -> None:
         """Forget the delay and the refusal, once the connection has no request left to answer."""
+        self.is_delayed = False
         self._delayed_since = self._refusal = None
 
     def end(self) -> None:
@@ -50,6 +52,8 @@ class Throttle:
 
     def announce(self, group: ProduceGroup) -> None:
         """Tell the client if its token is over its rate."""
+        if not group.may_be_limited:
+            return
         try:
             self._client.caller.charge_rate_limit(0, 0)
         except TooManyRequests as error:  # most clients then pause by themselves
@@ -61,6 +65,7 @@ class Throttle:
         if group.max_delay_s == math.inf:  # with acks=0, nothing is resent
             await asyncio.sleep(rate_error.retry_after)
             return
+        self.is_delayed = True
         self._delayed_since = self._delayed_since or time.monotonic()
         remaining_s = self._delayed_since + group.max_delay_s - time.monotonic()
         with contextlib.suppress(TimeoutError):

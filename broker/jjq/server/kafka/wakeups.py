@@ -10,12 +10,17 @@ from collections import deque
 from collections.abc import Callable
 
 
+class _ThreadState(threading.local):
+    is_holding = False  # its wake-ups wait for its next one, so that the loop does not compete with it for the GIL
+
+
 class Wakeups:
     """The wake-ups of one event loop."""
 
     def __init__(self) -> None:
         self._callbacks: deque[Callable[[], None]] = deque()
         self._is_scheduled = False
+        self.thread = _ThreadState()
 
     def waker(self, callback: Callable[[], None]) -> Callable[[], None]:
         """Return a function with which any thread makes the running loop call `callback`, which must not raise."""
@@ -23,7 +28,7 @@ class Wakeups:
 
     def _wake(self, loop: asyncio.AbstractEventLoop, loop_thread: int, callback: Callable[[], None]) -> None:
         self._callbacks.append(callback)
-        if self._is_scheduled:
+        if self._is_scheduled or self.thread.is_holding:
             return
         self._is_scheduled = True
         if threading.get_ident() == loop_thread:

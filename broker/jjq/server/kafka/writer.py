@@ -9,6 +9,7 @@ import asyncio
 import functools
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from queue import SimpleQueue
@@ -39,6 +40,25 @@ class _WriteRound:
     failure: Exception | None = None
 
 
+class _WriterThread:
+    """Runs one call at a time. It costs much less for each than an executor with its futures."""
+
+    def __init__(self) -> None:
+        self._calls: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+        self.run = self._calls.put
+        self._thread = threading.Thread(target=self._run_calls, name="jjq-kafka-write", daemon=True)
+        self._thread.start()
+
+    def stop(self) -> None:
+        self._calls.put(None)
+        self._thread.join()
+
+    def _run_calls(self) -> None:
+        for call in iter(self._calls.get, None):
+            call()
+            del call  # so that an idle thread holds no records
+
+
 class SharedWriter:
     """Collects each topic's appends into rounds, and writes them in a thread. Used from the event loop."""
 
@@ -47,16 +67,14 @@ class SharedWriter:
         self._wakeups = wakeups
         self._waiting_rounds: dict[_TopicKey, _WriteRound] = {}
         self._busy_topics: dict[_TopicKey, list[Callable[[], None]]] = {}  # with the callbacks of `call_when_ready`
-        self._started_rounds: SimpleQueue[tuple[_WriteRound, Callable[[], None]] | None] = SimpleQueue()
-        self._running_count = 0
-        self._threads: list[threading.Thread] = []
+        self._threads: list[_WriterThread] = []
+        self._idle_threads: list[_WriterThread] = []  # the last is used first, while its memory is in the CPU's caches
+        self._rounds_without_thread: deque[_WriteRound] = deque()
 
     def close(self) -> None:
         """Wait for the rounds that have started. Call it once the event loop has ended."""
-        for _ in self._threads:
-            self._started_rounds.put(None)
         for thread in self._threads:
-            thread.join()
+            thread.stop()
 
     def call_when_ready(self, topics: Iterable[Topic], callback: Callable[[], None]) -> None:
         """Call back once one of the topics can begin a round. Requests that arrive meanwhile can still join it."""
@@ -91,32 +109,43 @@ class SharedWriter:
         write_round = self._waiting_rounds.pop(key)
         write_round.started_at = time.monotonic()
         self._busy_topics[key] = []
-        self._running_count += 1
-        if len(self._threads) < min(self._running_count, _MAX_THREADS):
+        self._assign_thread(write_round)
+
+    def _assign_thread(self, write_round: _WriteRound) -> None:
+        if not self._idle_threads and len(self._threads) < _MAX_THREADS:
             try:
-                self._start_thread()
+                self._threads.append(_WriterThread())
+                self._idle_threads.append(self._threads[-1])
             except RuntimeError as error:  # the process has too many threads
-                write_round.failure = error
-                self._end_round(write_round)
-                return
-        self._started_rounds.put((write_round, self._wakeups.waker(functools.partial(self._end_round, write_round))))
+                if not self._threads:
+                    write_round.failure = error
+                    self._end_round(write_round)
+                    return
+        if not self._idle_threads:
+            self._rounds_without_thread.append(write_round)
+            return
+        thread = self._idle_threads.pop()
+        wake_loop = self._wakeups.waker(functools.partial(self._on_round_written, write_round, thread))
+        thread.run(functools.partial(self._write_round, write_round, wake_loop))
 
-    def _start_thread(self) -> None:
-        thread = threading.Thread(target=self._write_rounds, name="jjq-kafka-write", daemon=True)
-        thread.start()
-        self._threads.append(thread)
+    def _write_round(self, write_round: _WriteRound, wake_loop: Callable[[], None]) -> None:
+        """Runs in a thread. Consumers are woken together with the producers, unless other partitions could delay that."""
+        is_single = len({partition for partition, _ in write_round.requests}) == 1
+        self._wakeups.thread.is_holding = is_single
+        try:
+            self._append(write_round.topic, write_round.requests)
+        except Exception as error:  # noqa: BLE001 - each connection reports it
+            write_round.failure = error
+        self._wakeups.thread.is_holding = False
+        wake_loop()
 
-    def _write_rounds(self) -> None:
-        for write_round, wake_loop in iter(self._started_rounds.get, None):
-            try:
-                self._append(write_round.topic, write_round.requests)
-            except Exception as error:  # noqa: BLE001 - each connection reports it
-                write_round.failure = error
-            wake_loop()
-            del write_round, wake_loop  # so that an idle thread holds no records
+    def _on_round_written(self, write_round: _WriteRound, thread: _WriterThread) -> None:
+        self._idle_threads.append(thread)
+        if self._rounds_without_thread:
+            self._assign_thread(self._rounds_without_thread.popleft())
+        self._end_round(write_round)
 
     def _end_round(self, write_round: _WriteRound) -> None:
-        self._running_count -= 1
         duration_s = time.monotonic() - write_round.started_at
         for on_written in write_round.callbacks:
             on_written(write_round.failure)

@@ -104,10 +104,6 @@ class TailCache:
     def is_stale(self, oldest_check: float) -> bool:
         return self.notice != self.checked_notice or self.checked_at < oldest_check
 
-    def still_has(self, tail: Tail | None, oldest_check: float) -> bool:
-        """Whether a reader at the end of this tail has nothing to read, without a check of the store."""
-        return self.tail is tail and self.notice == self.checked_notice and self.checked_at >= oldest_check
-
     def may_have_lost(self, offset: int, wait: Wait, now: float) -> bool:
         """Whether the records from an offset on could have been removed or changed before the read began."""
         checked_at = self.checked_at

@@ -19,6 +19,7 @@ from jjq.server.kafka.groups.assignors import Subscriptions
 from jjq.server.kafka.groups.consumer_group import ConsumerGroup
 from jjq.server.kafka.groups.consumer_membership import from_state, to_membership
 from jjq.server.kafka.groups.group import STABLE, ClassicGroup, ClassicMember, JoinRequest
+from jjq.server.kafka.groups.turns import CatalogTurns
 from jjq.server.kafka.messages import assigned_partitions
 from jjq.server.kafka.state import ServerState
 from jjq.server.operations.internals import GroupState, Membership, SavedMember, cluster_of, internals
@@ -245,6 +246,7 @@ class SavedGroups:
 
     def __init__(self, state: ServerState) -> None:
         self.state = state
+        self._turns = CatalogTurns()
         self.catalog = internals(state.store).groups
         self.active_groups: dict[str, AnyGroup] = {}
         self._tasks: set[asyncio.Task[object]] = set()
@@ -316,7 +318,8 @@ class SavedGroups:
     async def call(self, function: Callable[..., Result], *arguments: Any) -> Result:
         """Run in a thread. After a failure of the store, clients look for the coordinator again and retry."""
         try:
-            return await asyncio.to_thread(function, *arguments)
+            async with self._turns.take() if self.state.is_local else contextlib.nullcontext():
+                return await asyncio.to_thread(function, *arguments)
         except Unauthorized:
             raise
         except JjqError as error:

@@ -41,7 +41,7 @@ class _WriteRound:
 
 
 class _WriterThread:
-    """Runs one call at a time. It costs much less for each than an executor with its futures."""
+    """Runs one call at a time, without the futures of an executor."""
 
     def __init__(self) -> None:
         self._calls: SimpleQueue[Callable[[], None] | None] = SimpleQueue()

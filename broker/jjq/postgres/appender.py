@@ -199,7 +199,7 @@ class PostgresAppender:
                 mutex_and_group[1].submit(push, lambda pushes: self._write(topic_id, pushes))
                 return
             except StoreError as error:
-                # The push may have shared its statement with an older call, whose deadline is not its own.
+                # Retry if the statement stopped at the deadline of an older push that shared it.
                 if not error._is_cut_short or time.monotonic() >= min(deadline, retry_limit.unsent_deadline()):
                     raise
             push.error = None

@@ -1,6 +1,8 @@
 """Live fetches and small produces are answered from callbacks, with the responses of the general path."""
 
+import gc
 import random
+import weakref
 
 import pytest
 
@@ -194,6 +196,18 @@ def test_closed_connection_frees_what_its_parked_fetch_held(serve):
         consumer.wire.close()
         until(lambda: not server_of(broker).session_count and not store.context.tail_caches.all())
     assert server_of(broker).requests.running_counts["Fetch"] == 0
+
+
+def test_closed_connection_is_freed_without_a_garbage_collection(broker):
+    broker.store.create_topic("t")
+    consumer = Consumer(broker)
+    (direct_requests,) = [weakref.ref(connection._direct) for connection in server_of(broker)._sessions]
+    gc.disable()
+    try:
+        consumer.wire.close()
+        until(lambda: direct_requests() is None)
+    finally:
+        gc.enable()
 
 
 @pytest.mark.parametrize("damage", ["cut", "longer", "more topics"])

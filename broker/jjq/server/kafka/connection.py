@@ -99,9 +99,12 @@ class KafkaConnection(asyncio.Protocol):
         if not self._start_direct(direct):
             self._frames.pop()
             return False
+        self._wake_task_if_needed(session, direct)
+        return True
+
+    def _wake_task_if_needed(self, session: KafkaSession, direct: DirectRequests) -> None:
         if not direct.running_api and self._has_work(session):
             self._state_changed.set()
-        return True
 
     def _has_work(self, session: KafkaSession) -> bool:
         """Whether any request, response or memory is pending, or the connection is ending."""
@@ -124,8 +127,7 @@ class KafkaConnection(asyncio.Protocol):
                     self.take_frames(session, self._frames)
                 if self._frames:
                     self._start_direct(direct)
-        if not direct.running_api and self._has_work(session):
-            self._state_changed.set()
+        self._wake_task_if_needed(session, direct)
 
     def _needs_task(self, session: KafkaSession) -> bool:
         is_sending = not self._is_writable or session.responses.size > 0
@@ -198,6 +200,7 @@ class KafkaConnection(asyncio.Protocol):
             log.exception("a Kafka connection failed")
         finally:
             direct.close()
+            self._direct = None  # a cycle would keep the buffers until a full garbage collection
             self.memory.close()
             try:
                 if not self.transport.is_closing():

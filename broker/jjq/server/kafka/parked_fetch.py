@@ -94,7 +94,7 @@ class ParkedFetch:
         return True
 
     def close(self) -> None:
-        """Abandon the running fetch, and stop tailing."""
+        """Abandon the running fetch, and stop tailing. Call it only once."""
         if self._request is not None:
             self._end()
         for pending_step in (self._task, self._timer):
@@ -102,6 +102,7 @@ class ParkedFetch:
                 pending_step.cancel()
         if self._listener is not None:
             self._listener.close()
+        del self._owner, self._wake  # both lead back to this object
 
     def _choose_tailed_keys(self, request: LiveRequest, now: float) -> frozenset[tuple[str, int]] | None:
         """Return the partitions to tail from now on, or None if they stay. Omitted ones go only after a while."""

@@ -114,7 +114,7 @@ class KafkaSession:
 
     @property
     def is_ready(self) -> bool:
-        """Whether the next frame is an ordinary request of an admitted client."""
+        """Whether the client has finished authenticating, so that its next frame is a request."""
         return self.is_established and self._sasl_version is None
 
     async def start(self) -> None:

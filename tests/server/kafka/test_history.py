@@ -26,17 +26,17 @@ import itertools, os, runpy, signal, sys
 from jjq.server.kafka import produce
 from jjq.server.kafka.session import KafkaSession
 
-checked, lethal, write, count = sys.argv.pop(1) == "True", int(sys.argv.pop(1)), KafkaSession._produce, itertools.count(1)
+checked, lethal, count = sys.argv.pop(1) == "True", int(sys.argv.pop(1)), itertools.count(1)
+encode_replies = KafkaSession.encode_replies
 if not checked:
     produce.sequence_of = lambda _: None
 
-async def write_and_die(*arguments):
-    replies = await write(*arguments)
-    if next(count) == lethal:
+def encode_or_die(session, name, *arguments):
+    if name == "Produce" and next(count) == lethal:
         os.kill(os.getpid(), signal.SIGKILL)
-    return replies
+    return encode_replies(session, name, *arguments)
 
-KafkaSession._produce = write_and_die
+KafkaSession.encode_replies = encode_or_die
 runpy.run_module("jjq", run_name="__main__")
 """
 

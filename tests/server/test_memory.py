@@ -204,7 +204,7 @@ def test_a_throttled_client_loses_its_memory_once_others_wait(opened, tmp_path, 
 def test_requests_that_wait_for_the_bucket_leave_threads_for_small_writes(opened, shared, monkeypatch):
     monkeypatch.setattr("jjq.server.tcp._WORKERS", 2)
     monkeypatch.setattr("jjq.server.http.server._WORKER_THREADS", 2)
-    monkeypatch.setattr("jjq.server.http.batching._THREADS", 2)
+    monkeypatch.setattr("jjq.base.shared_calls.MAX_SENDERS", 2)
     writer = shared.open()
     for number in range(3):
         writer.create_topic(f"old{number}").push(LARGE)

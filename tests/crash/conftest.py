@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from jjq.directory.log import active
+from jjq.directory.log import preallocation
 
 
 @pytest.fixture(autouse=True)
 def laid_out(monkeypatch: pytest.MonkeyPatch) -> None:
     """Preallocate zeros from the first synced push, so that small files are preallocated too."""
-    monkeypatch.setattr(active, "MIN_PREALLOCATED_PUSHES", 0)
+    monkeypatch.setattr(preallocation, "MIN_PREALLOCATED_PUSHES", 0)
 
 
 @pytest.fixture

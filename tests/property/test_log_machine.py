@@ -23,7 +23,7 @@ from hypothesis.stateful import (
 
 import jjq
 from jjq.access.topic_state import partition_of
-from jjq.directory.log import active
+from jjq.directory.log import preallocation
 from jjq.errors import DataLoss, StagedFileMissing, TopicDeleted
 from jjq.model import StagedFile
 from tests.property.log_model import METADATA, US, Mark, Model, Part, Row, active_file, cut_power, read, rows_of, tear
@@ -54,7 +54,7 @@ class Log(RuleBasedStateMachine):
         self.boots = itertools.count()
         self.boot_id = mock.patch("jjq.directory.storage.boot_id", return_value="boot")
         self.boot_id.start()
-        self.ahead = mock.patch.object(active, "MIN_PREALLOCATED_PUSHES", 8)
+        self.ahead = mock.patch.object(preallocation, "MIN_PREALLOCATED_PUSHES", 8)
         self.ahead.start()
         self.stores: list[jjq.Store] = []
         self.handles: dict[tuple[str, int], jjq.Topic] = {}
@@ -69,7 +69,7 @@ class Log(RuleBasedStateMachine):
 
     @initialize(sync=st.tuples(SYNC, SYNC, SYNC), rows=st.integers(1, 5), ahead=st.sampled_from([0, 8]))
     def make(self, sync: tuple[str, str, str], rows: int, ahead: int) -> None:
-        active.MIN_PREALLOCATED_PUSHES = ahead  # with 0, every synced push may preallocate
+        preallocation.MIN_PREALLOCATED_PUSHES = ahead  # with 0, every synced push may preallocate
         self.settings = {
             name: {"sync": each, "sync_interval_ms": 3_600_000, "segment_rows": rows}
             for name, each in zip(("plain", "timed", "rows"), sync, strict=True)

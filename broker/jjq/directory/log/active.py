@@ -11,7 +11,7 @@ from typing import Any
 import pyarrow as pa
 
 from jjq.base.blocking import before_blocking
-from jjq.directory.log import last_write
+from jjq.directory.log import last_write, preallocation
 from jjq.directory.log.observers import AppendObserver
 from jjq.directory.log.rounds import Steps, run
 from jjq.errors import DamagedSegment
@@ -39,20 +39,9 @@ from jjq.system.syncs import Directory
 LARGE_BYTES = 1 << 20  # unsynced writes above this size start writeback immediately
 _FAILURE_MARKER = b"\0"  # follows the last index entry after a failed sync; no entry starts with this byte
 _JOIN_BYTES = 64 << 10  # up to this size, joining buffers is cheaper than a vectored write
-# Synced pushes preallocate zeros. Overwriting them changes no file metadata, which makes a sync a third faster
-# (docs/decisions/0024).
-_PREALLOCATE_BYTES = 128 << 10
-_PREALLOCATE_PUSHES = 64
-MIN_PREALLOCATED_PUSHES = 8  # preallocating for fewer pushes does not pay
 _CATCH_UP_BYTES = 64 * ENTRY_SIZE  # more than other processes usually add while one waits for the lock
 
 EntriesCallback = Callable[[int, list[bytes]], None]  # receives an index position and the entries for it
-
-
-def _preallocation(start: int, length: int) -> bytes:
-    """The zeros to preallocate after a write. They at most double the file, and a full disk may refuse them."""
-    room = min(_PREALLOCATE_BYTES, start, length * _PREALLOCATE_PUSHES)
-    return bytes(room) if room >= length * MIN_PREALLOCATED_PUSHES else b""
 
 
 class ActiveFile:
@@ -336,7 +325,7 @@ class ActiveFile:
         length = written_bytes = sum(map(len, buffers))
         if length <= _JOIN_BYTES:
             if sync and start + length > self._size:
-                buffers.append(_preallocation(start, length))
+                buffers.append(preallocation.zeros_after(start, length))
             written_bytes = files.pwrite(self._fd, b"".join(buffers), start, length)
         else:
             files.pwrite_all(self._fd, buffers, start)
@@ -419,7 +408,7 @@ class ActiveFile:
         flags = SYNCED if sync else 0
         if position + length > self._size:
             if sync:
-                message += _preallocation(position, length)
+                message += preallocation.zeros_after(position, length)
             self._size = position + files.pwrite(self._fd, message, position, length)
         else:
             files.pwrite(self._fd, message, position)

@@ -99,7 +99,7 @@ def has_text(value: Any, depth: int) -> bool:
 
 
 def parse_object(text: str) -> dict[str, Any] | None:
-    """Parses the text of a JSON object, or of null. Raises ValueError for any other text."""
+    """Parse a JSON object into a dict, and JSON `null` into None. Raise ValueError for anything else."""
     with contextlib.suppress(ValueError, RecursionError):
         value = json.loads(text)
         if isinstance(value, dict | None):

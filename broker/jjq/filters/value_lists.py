@@ -64,7 +64,7 @@ def sql_of(where: Where) -> str:
 
 
 def replace_lists(sql: str, replacements: Iterable[str]) -> str:
-    """Replace the placeholders of the lists in a filter's text, in order."""
+    """Replace each placeholder in `sql`, from left to right, with the next string of `replacements`."""
     remaining_texts = iter(replacements)
     pieces = [next(remaining_texts, text) if kind == "placeholder" else text for kind, text in split_tokens(sql)]
     return "".join(pieces)

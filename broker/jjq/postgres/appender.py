@@ -395,7 +395,7 @@ class PostgresAppender:
 
 
 def _check_name(push: _InlinePush, topic: TopicRow) -> bool:
-    """Returns whether a push may be written. If the topic was replaced or renamed, the push gets TopicDeleted."""
+    """Set `push.error` to TopicDeleted if the topic was replaced or renamed. Return True if the push has no error."""
     try:
         check_name_is_current(topic.id, topic.name, push.topic_name)
     except TopicDeleted as error:

@@ -22,7 +22,7 @@ from jjq.scans.source import LogAccess, TableSource
 
 
 def read_filtered(topic: TableSource, request: TableRead, condition: Where) -> Iterator[pa.RecordBatch]:
-    """Reads the rows of `request` that match the SQL `condition`.
+    """Run the read that `request` describes, and return only the rows that match the SQL `condition`.
 
     Empty batches are returned too, so that a broker notices a cancelled read even while no row matches.
     """

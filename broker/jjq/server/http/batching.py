@@ -37,7 +37,10 @@ PushBatch = Callable[[str, Sequence[PendingRecord]], Sequence[Position]]
 
 
 class RecordPushes:
-    """The single-record pushes of one server. The `push_batch` callback runs in a thread and fails like `push_many`."""
+    """Combines concurrent single-record pushes into batches.
+
+    `push_batch` writes each batch in a worker thread, and must raise the same errors as `Topic.push_many`.
+    """
 
     def __init__(self, push_batch: PushBatch, new_shared_calls: Callable[[], SharedCalls]) -> None:
         self._push_batch = push_batch
@@ -86,7 +89,7 @@ class RecordPushes:
 
 
 def _first_batch(records: Sequence[PendingRecord]) -> Sequence[PendingRecord]:
-    """Return the leading records that fit one batch. The first always fits."""
+    """Return the records before the one that exceeds `_MAX_BYTES` or has another value type, and at least one."""
     value_type = type(records[0].value)  # a push converts all values like its first
     size = 0
     for count, record in enumerate(records):

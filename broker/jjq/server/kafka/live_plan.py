@@ -296,7 +296,7 @@ class LivePlan:
         return deliveries
 
     def _encode_records(self, topic: _LiveTopic, partition: _LivePartition, tail: UnreadTail, may_block: bool) -> bytes:
-        """Encode a partition's unread batches, and cache each encoding for other consumers.
+        """Return a partition's new records as Kafka record batches. The bytes are cached, so other consumers reuse them.
 
         Raises NotLive if the epoch has changed, the client's position is inside a batch, or the records do not fit.
         """

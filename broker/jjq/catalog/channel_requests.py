@@ -93,6 +93,7 @@ class ChannelRequests:
         self._mutex = threading.RLock()
         self._open: _RequestGroup | None = None
         self._running: _RequestGroup | None = None
+        self._scope_numbers = itertools.count(secrets.randbits(64))
 
     def serve(self, *requests: ChannelRequest) -> None:
         """Serves requests of one channel, and waits for its lock if necessary."""
@@ -149,8 +150,8 @@ class ChannelRequests:
         With `may_wait`, all requests belong to one channel, and the transaction waits for that channel's lock.
         Otherwise the requests of locked channels stay unserved.
         """
-        # A random scope conflicts only with administrative writes. The channels are then locked without waiting.
-        driver = self._driver.scoped(requests[0].channel.scope if may_wait else secrets.token_hex(8))
+        # A unique scope conflicts only with administrative writes. The channels are then locked without waiting.
+        driver = self._driver.scoped(requests[0].channel.scope if may_wait else str(next(self._scope_numbers)))
         # The participants are the requests that share the transaction's outcome.
         participants = requests
 

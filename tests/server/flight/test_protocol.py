@@ -99,6 +99,27 @@ def test_repeated_session_request_is_executed_once(front: RunningServer) -> None
         pop(1)
 
 
+def test_repeated_request_gets_the_reply_that_was_encoded_first(front: RunningServer, monkeypatch) -> None:
+    results = []
+
+    def report(call):
+        results.append({"rows": [1]})
+        return results[-1]
+
+    monkeypatch.setitem(ACTIONS, "report", report)
+    body = {"args": {}, "session": "a session", "id": 1}
+    assert front.act("report", body) == {"rows": [1]}
+    results[0]["rows"].append(2)
+    assert front.act("report", body | {"again": True}) == {"rows": [1]}
+    assert len(results) == 1
+
+
+def test_argument_names_that_are_not_text_are_refused(front: RunningServer) -> None:
+    with pytest.raises(flight.FlightServerError) as caught:
+        front.act("topic", {"args": wire.wrap_value({1: "t"})})
+    assert code_of(caught.value) == "invalid_argument"
+
+
 def test_restarted_broker_refuses_requests_that_may_have_been_executed(front: RunningServer) -> None:
     body = {"args": {"name": "t"}, "session": "a session", "id": 1, "once": True, "again": True, "broker": "another"}
     with pytest.raises(flight.FlightServerError, match="restarted") as caught:

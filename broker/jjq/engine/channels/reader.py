@@ -109,13 +109,15 @@ class ChannelReader:
         tails = self._tail_caches.find_unread([(row, partition, *positions[partition]) for partition in order], wait)
         wanted_rows = max(wanted_rows, _ORDERED_ROWS) if self._channel.ordered else wanted_rows
         offers = {}
-        end_positions = {}
+        end_positions = positions.copy()
         for partition, unread in zip(order, tails, strict=True):
-            offset, lineage = positions[partition]
             if unread is None:
                 return None
+            if not unread.batches:
+                continue
+            offset, lineage = positions[partition]
             end_positions[partition] = LogPosition(unread.offsets.end, lineage)
-            if unread.batches and wanted_rows > 0:
+            if wanted_rows > 0:
                 if (offer := live_offer(topic, unread, offset, wanted_rows, shared=shared)) is None:
                     return None
                 offers[partition], wanted_rows = offer, wanted_rows - len(offer.offered_records)

@@ -177,7 +177,7 @@ def run_action(name: str, call: FlightCall, args: object) -> Any:
     function = ACTIONS.get(name)
     if function is None:
         raise InvalidArgument(f"unknown action {short_repr(name)}; see ListActions")
-    if not isinstance(args, Mapping) or not all(isinstance(key, str) for key in args):
+    if not isinstance(args, dict):
         raise InvalidArgument(f"the arguments of {name} must be an object")
     try:
         _check_names(function, tuple(args))

@@ -258,34 +258,40 @@ class _Server(flight.FlightServerBase):  # type: ignore[misc]
                 body = wire.decode(data) if len(data) else {}
                 reset_token = is_cancelled.set(context.is_cancelled)
                 try:
-                    return wire.encode(self._run_action(call, name, body))
+                    return self._run_action(call, name, body)
                 except Exception as error:
                     call.caller.audit_failure(error)
                     raise
                 finally:
                     is_cancelled.reset(reset_token)
 
-    def _run_action(self, call: FlightCall, name: str, body: Any) -> Any:
-        """Run an action whose body is either its arguments, or `args` with session and retry fields."""
+    def _run_action(self, call: FlightCall, name: str, body: Any) -> bytes:
+        """Run an action whose body is either its arguments, or `args` with session and retry fields.
+
+        Return the encoded result, which is also the form in which the session keeps it for a retry.
+        """
         if not isinstance(body, dict):
             raise InvalidArgument(f"the body of {name} must be an object, not {short_repr(body)}")
-        if "args" not in body:
-            return run_action(name, call, body)
-        session = body.get("session")
+
+        def act() -> bytes:
+            return wire.encode(run_action(name, call, body.get("args", body)))
+
+        session = body.get("session") if "args" in body else None
         if session is None:
-            return run_action(name, call, body["args"])
+            return act()
         if not isinstance(session, str):
             raise InvalidArgument("session must be a random string chosen by the client")
         sessions = self._state.sessions
         call.session = sessions.get(session, call.caller.name)
         if name == "close_session":
-            return run_action(name, call, body["args"])
+            return act()
         with call.session:
             if body.get("id") is None:
-                return run_action(name, call, body["args"])
+                return act()
             call.is_resent = bool(body.get("again"))
             fallback = raise_unknown_outcome if body.get("once") else None
-            return sessions.run_once(call.session, body, lambda: run_action(name, call, body["args"]), fallback)
+            reply: bytes = sessions.run_once(call.session, body, act, fallback)
+            return reply
 
     def list_actions(self, context: flight.ServerCallContext) -> list[tuple[str, str]]:
         with self._count_request("list_actions"):

@@ -57,7 +57,7 @@ class DeliveryTracker:
         """Apply "ack", "requeue", "release", "reject" or "touch". Return the IDs that were unknown or had expired."""
         deliveries = self._find(ids)
         with contextlib.suppress(DeliveryExpired):  # the unexpired deliveries are still settled
-            getattr(self.channel, f"{action}_many")(deliveries.values(), **options)
+            getattr(self.channel, f"{action}_many")(list(deliveries.values()), **options)
         settled_deliveries = {name: delivery for name, delivery in deliveries.items() if not delivery.expired}
         with self._mutex:
             for name in deliveries:

@@ -70,14 +70,16 @@ from jjq.format.statistics import Bounds
 from jjq.history.queries import QueryInfo, QueryRecord, ReadTopic, WrittenTopic, topics_in, unselected_topics_in
 from jjq.history.run_ids import PER_TABLE, RunId, run_with_call
 from jjq.history.sink_dead_letters import POSITION_HEADER, TRUNCATED_HEADER, TargetPosition
-from jjq.history.versions import ANY_VERSION, Change
+from jjq.history.versions import ANY_VERSION, Change, WriteDetails
 from jjq.history.versions import UNKNOWN as UNKNOWN_REPLACEMENT
 from jjq.model import LogPosition, TablePart, TableRead, TableSnapshot, check_name, visible_name
 from jjq.pipe_settings import Decoding
+from jjq.plans.added_key import ADD_KEY
 from jjq.plans.copies import RecordScan
 from jjq.plans.corrections import Correction
 from jjq.plans.edits import EditRecords
 from jjq.plans.first_loads import FirstLoad
+from jjq.plans.key_advice import key_statement
 from jjq.plans.local_periods import find_erased_period
 from jjq.plans.losses import check_losses, warn_of_unknown_read
 from jjq.plans.overwrites import Overwrite, plan_overwrite
@@ -87,6 +89,7 @@ from jjq.plans.preconditions import APPEND_ONLY, Precondition, check_may_change
 from jjq.plans.provenance import Provenance
 from jjq.plans.rebasing import rebase
 from jjq.plans.target import DATABASE_BYTES, StageOwner
+from jjq.plans.write_details import count_changes, with_details
 from jjq.scans.as_of import end_offsets_as_of
 from jjq.scans.backdated import OffsetInterval, count_older_rows, offset_ranges_by_time
 from jjq.scans.change_feed import CHANGE_TYPE, INSERT, check_feed, read_feed
@@ -131,6 +134,7 @@ if TYPE_CHECKING:
     from jjq.decoding.decoder import Decoder
 
 __all__ = [
+    "ADD_KEY",
     "ALL_ROWS",
     "ANY_VERSION",
     "APPEND_ONLY",
@@ -206,6 +210,7 @@ __all__ = [
     "TargetPosition",
     "TextMatch",
     "TopicState",
+    "WriteDetails",
     "WritePlan",
     "WriterBatch",
     "WrittenTopic",
@@ -235,6 +240,7 @@ __all__ = [
     "conform",
     "convert_to_version",
     "copy_budget_bytes",
+    "count_changes",
     "count_older_rows",
     "counted",
     "declare_key",
@@ -265,6 +271,7 @@ __all__ = [
     "is_reserved",
     "json_text",
     "jsonable",
+    "key_statement",
     "last_emptied",
     "last_redacted",
     "leaf_paths",
@@ -325,6 +332,7 @@ __all__ = [
     "warn_of_unknown_read",
     "with_closed_end",
     "with_compiled_proto",
+    "with_details",
     "with_proto_content",
     "without_password",
 ]

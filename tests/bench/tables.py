@@ -111,6 +111,8 @@ def large_step(step: str, url: str, keys: str) -> None:
         topic = store.topic("t")
         if step == "read":
             assert sum(map(len, topic.read(latest_by_key=True))) == int(keys)
+        elif step == "add key":
+            assert store.alter_topic("t", key="id").key == ("id",)
         elif step == "lookup":
             assert topic.get(np.random.default_rng(0).bytes(18).hex())["n"] == 0
         else:
@@ -138,7 +140,36 @@ def table_large(run: Run) -> list[Row]:
     ]
 
 
-BENCHMARKS = {"table-large": table_large, "table-read": table_read, "table-tail": table_tail}
+def table_add_key(run: Run) -> list[Row]:
+    """Gives a key to one partition of a directory, in a new process."""
+    large = run.scaled(50_000_000, 100_000)
+    memory = {}
+    cpu = {}
+    for keys in (large // 10, large):
+        with run.place() as place, jjq.open(place, maintenance=False) as store:
+            push_uuids(store.create_topic("t", schema={"id": str, "n": int}), keys)
+            before = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
+            memory[keys] = [peak((sys.executable, "-m", __name__, "add key", store.location, str(keys)))]
+            cpu[keys] = [sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]) - before]
+    return [
+        Row(
+            f"{what} of adding a key to {large:,} rows",
+            "a tenth of them",
+            unit,
+            figures[large],
+            figures[large // 10],
+            most,
+        )
+        for what, unit, figures, most in (("peak memory", "B", memory, at_most(2)), ("CPU time", "s", cpu, at_most(12)))
+    ]
+
+
+BENCHMARKS = {
+    "table-add-key": table_add_key,
+    "table-large": table_large,
+    "table-read": table_read,
+    "table-tail": table_tail,
+}
 
 if __name__ == "__main__":
     large_step(*sys.argv[1:])

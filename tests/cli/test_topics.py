@@ -268,6 +268,16 @@ def test_altering_changes_settings_and_adds_columns(cli: Cli) -> None:
     assert "nothing to alter" in cli.error("topic", "alter", "t", code=2)
 
 
+def test_alter_adds_a_key_only_if_it_identifies_each_row(cli: Cli) -> None:
+    cli.run("topic", "create", "t", "--column", "id:int32", "--column", "day:int32", "--compression", "lz4")
+    cli.run("push", "t", "--format", "json", stdin='{"id": 71, "day": 1}\n{"id": 71, "day": 2}\n')
+    assert "71" in cli.error("topic", "alter", "t", "--key", "id", code=2)
+    assert cli.json("topic", "describe", "t")["config"]["key"] is None
+    config = cli.json("topic", "alter", "t", "--key", "id, day")["config"]
+    assert (config["key"], config["compression"]) == (["id", "day"], "lz4")
+    assert cli.text("topic", "alter", "t", "--key", "id,day").startswith("topic t unchanged")
+
+
 def test_alter_reports_an_unchanged_topic(cli: Cli) -> None:
     settings = ("--retention", "7 days", "--retention-waits", "all", "--compression", "none")
     cli.run("topic", "create", "t", "--column", "a:int32", *settings)

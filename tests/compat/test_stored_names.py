@@ -41,7 +41,8 @@ STORED_FIELDS = {
         at names origin history_from swapped_at written current_during last_visible_as first_epoch_s
         changed_settings continues pushed_before former_ends backdated copy_of base_until mode replaces removed
         pipes backdated_from_end backdated_if_carried keeps_offsets is_only_marked copied is_strict""",
-    "jjq.history.versions:Change": "operation removed",
+    "jjq.history.versions:Change": "operation removed details",
+    "jjq.history.versions:WriteDetails": "command inserted updated deleted statement_id",
     "jjq.model:ChannelRow": "id topic_id topic name ack_timeout_us max_attempts ordered dead_letter paused created_at",
     "jjq.model:MergingFile": """
         topic_id topic partition uuid rows length crc meta_crc schema_version min_ts max_ts schema""",

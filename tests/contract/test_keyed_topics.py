@@ -164,12 +164,9 @@ def test_invalid_keys_create_no_topic(store, schema, key):
 
 
 def test_changes_that_would_move_keys_are_refused(store, users):
-    store.create_topic("plain", schema=User)
     for name, change in (("users", {"partitions": 5}), ("users", {"key": "name"}), ("users", {"key": None})):
         with pytest.raises(jjq.InvalidArgument):
             store.alter_topic(name, **change)
-    with pytest.raises(jjq.InvalidArgument):
-        store.alter_topic("plain", key="id")
     topic = store.create_topic("t", schema={"n": pa.int32(), "s": pa.struct([("a", pa.int32())])}, key=["n", "s"])
     for row in ({"n": 1.5, "s": {"a": 1}}, {"n": 1, "s": {"a": 1, "b": 2}}):
         with pytest.raises(jjq.SchemaMismatch):

@@ -111,7 +111,8 @@ _VALUES = {
     for name, kind in vars(module).items()
     if dataclasses.is_dataclass(kind) or hasattr(kind, "_fields")
 }
-_INSIDE = {"Segment", "TablePart", "LogPosition"}  # the location hint of a slice, and the results of hidden methods
+# The location hint of a slice, and the results of hidden methods.
+_INSIDE = {"Segment", "TablePart", "LogPosition", "WriteDetails"}
 
 
 def returned() -> list[str]:

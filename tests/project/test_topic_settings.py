@@ -18,12 +18,12 @@ SETTINGS = {field.name.removesuffix("_us") for field in dataclasses.fields(Topic
 CONSOLE_FIELDS = Path(jjq.__file__).parent / "server/http/static/setting-fields.js"
 
 INTERNAL = {"boot_id", "kafka_settings"}  # only the store and the Kafka server set them
-FIXED = {"key", "sequence_by"}  # they cannot change after creation
+FIXED = {"key", "sequence_by"}  # adding them copies the topic, which only a client does
 EPHEMERAL = {"ephemeral", "max_records", "when_full"}  # such a topic would not outlive a command
 OMITTED = {
     "Python": set(),
     "jjq topic create": INTERNAL | EPHEMERAL,
-    "jjq topic alter": INTERNAL | EPHEMERAL | FIXED,
+    "jjq topic alter": INTERNAL | EPHEMERAL,
     "HTTP create": INTERNAL,
     "HTTP draft": INTERNAL,
     "HTTP alter": INTERNAL | FIXED,

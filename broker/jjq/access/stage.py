@@ -17,7 +17,7 @@ from jjq.access.topic_state import TopicState
 from jjq.base.checks import check_bool, check_int, check_list, short_repr
 from jjq.columns.frames import is_pandas, to_table
 from jjq.errors import InvalidArgument, TopicDeleted
-from jjq.history.versions import Change, check_change
+from jjq.history.versions import Change, WriteDetails, check_change, check_details
 from jjq.model import StagedFile, check_name, check_topic
 
 
@@ -170,6 +170,7 @@ class CommitRequest(NamedTuple):
     is_per_table: bool = False  # the engine has chosen the writer that belongs to the written table
     change: Change | None = None
     is_new_batch: bool = False  # the engine has just looked the batch up, and not found it
+    details: WriteDetails | None = None
 
 
 def check_commit(
@@ -181,6 +182,7 @@ def check_commit(
     rows_may_differ: bool = False,
     read_at: object = (),
     change: object = None,
+    details: object = None,
 ) -> CommitRequest:
     """Checks the arguments of `Store.commit`, and returns them as a request."""
     if (writer_id is None) != (batch_id is None):
@@ -206,6 +208,7 @@ def check_commit(
         rows_may_differ=may_differ,
         read_at=points,
         change=check_change(change),
+        details=check_details(details),
     )
 
 

@@ -19,7 +19,7 @@ from jjq.format.statistics import Bounds, ColumnTest, Outline
 from jjq.history.continuation import CopiedPartition
 from jjq.history.failovers import Failover
 from jjq.history.swap_record import BackdatedRange
-from jjq.history.versions import FeedPage, Version
+from jjq.history.versions import FeedPage, Version, WriteDetails
 from jjq.model import (
     Commit,
     PartitionOffsets,
@@ -172,6 +172,9 @@ class TopicLog(DefinitionSource, Protocol):
 
         Without `newest`, it first records a version for any pushes since the last one, if it may write.
         """
+
+    def version_details(self, oldest: int = 0, statement_id: str | None = None) -> dict[int, WriteDetails]:
+        """The details of the table's versions from the number `oldest` on, or of the one that a statement wrote."""
 
     def has_feed_versions(self) -> bool:
         return True

@@ -40,6 +40,7 @@ class Features(NamedTuple):
     revives_chosen: bool = True  # `revive` takes the offsets of dead letters
     table_queries: bool = True  # the store lists a table's queries, and a job in foreachBatch owns its subscriber
     value_lists: bool = True  # the lists of a filter can be sent beside its text
+    version_details: bool = True  # a version can have its statement's command and counts of rows
 
     @classmethod
     def from_hello(cls, hello: Mapping[str, Any]) -> Features:

@@ -48,7 +48,7 @@ from jjq.format.requests import MorePartitions
 from jjq.format.sealed import BATCH_BYTES
 from jjq.history.continuation import CopiedPartition
 from jjq.history.swap_record import BackdatedRange
-from jjq.history.versions import Version
+from jjq.history.versions import Version, WriteDetails, check_statement_id
 from jjq.model import (
     LogPosition,
     PartitionOffsets,
@@ -100,7 +100,7 @@ class Topic(HidesInternals, TableSource, PushTarget):
         "retry_schema", "row", "select", "sized_snapshots", "snapshot_outlines", "stamps", "table_snapshots",
         "uses_snapshots", "read_latest", "table_parts", "pinned", "set_following",
         "follow", "refresh_for_write", "stay", "successor_row", "begin_copy", "keep_offsets",
-        "feed_versions", "visible_ends", "note_backdated",
+        "feed_versions", "visible_ends", "note_backdated", "version_details",
     })  # fmt: skip
 
     def __init__(self, log: TopicLog, row: TopicRow) -> None:
@@ -521,6 +521,10 @@ class Topic(HidesInternals, TableSource, PushTarget):
         versions, newer_count = list_versions(self, limit, record=True)
         warn_of_newer_records(self.name, newer_count)
         return versions
+
+    def version_details(self, oldest: int = 0, statement_id: str | None = None) -> dict[int, WriteDetails]:
+        check_statement_id(statement_id)
+        return self._log.version_details(check_int(oldest, "oldest"), statement_id)
 
     def begin_copy(self, copied: Sequence[CopiedPartition], removed: int | None, is_strict: bool) -> None:
         self._log.begin_copy(copied, removed, is_strict)

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from jjq.catalog.rows import MAX_OFFSET, Driver, Statements
 from jjq.config import EMPTIED, has_bases
 from jjq.history.epochs import MIN_CLOCK_LINEAGE
-from jjq.history.versions import UNKNOWN, Change
+from jjq.history.versions import UNKNOWN, Change, WriteDetails
 from jjq.model import PartitionOffsets, TopicRow, is_hidden
 
 DAMAGED = -1  # the `starts` of a state in which some end is unknown
@@ -89,6 +89,12 @@ def find_latest(reads: Statements | Driver, table_id: str) -> VersionRow | None:
     return next(iter(find(reads, table_id, 1)), None)
 
 
+def find_details(driver: Driver, table_id: str, oldest: int, statement_id: str | None) -> dict[int, WriteDetails]:
+    """Returns the details of the versions from the number `oldest` on, or only those that one statement wrote."""
+    rows = driver.rows("version_details", origin=table_id, oldest=oldest, statement_id=statement_id or "")
+    return {number: WriteDetails(*fields) for number, *fields in rows}
+
+
 def _version_row(row: Sequence[Any]) -> VersionRow:
     is_for_feed = row[5] == _FOR_FEED
     summary = VersionSummary(row[2], row[3], row[4], None if is_for_feed else row[5])
@@ -118,7 +124,8 @@ def record_commit(
     """Records the table version of a commit. In a keyed topic, deletion records do not count as added rows."""
     removed_rows = change.removed if topic.config.get("key") else 0
     added_rows = max(0, after.records - before.records - (removed_rows or 0))
-    _record_version(tx, topic, before, after, VersionSummary(change.operation, added_rows, removed_rows, writer), now)
+    summary = VersionSummary(change.operation, added_rows, removed_rows, writer)
+    _record_version(tx, topic, before, after, summary, change.details, now)
 
 
 def record_swap(
@@ -138,7 +145,7 @@ def record_swap(
     if old and before and _counts_rows(old[0]):
         removed_rows = before.records if change.removed is None else min(change.removed, before.records)
         summary = summary._replace(added=max(0, after.records - before.records + removed_rows), removed=removed_rows)
-    _record_version(tx, topic, before, after, summary, topic.named_at)
+    _record_version(tx, topic, before, after, summary, change.details, topic.named_at)
 
 
 def record_rename(
@@ -205,9 +212,17 @@ def save_alteration(tx: Statements, old_topic: TopicRow, new_topic: TopicRow, up
 
 
 def _record_version(
-    tx: Statements, topic: TopicRow, before: VersionState | None, after: VersionState, summary: VersionSummary, now: int
+    tx: Statements,
+    topic: TopicRow,
+    before: VersionState | None,
+    after: VersionState,
+    summary: VersionSummary,
+    details: WriteDetails | None,
+    now: int,
 ) -> None:
-    _add_version(tx, topic, find_latest(tx, topic.table_id), before, after, summary, now)
+    number = _add_version(tx, topic, find_latest(tx, topic.table_id), before, after, summary, now)
+    if details is not None:
+        tx.run("add_version_details", origin=topic.table_id, number=number, **details._asdict())
 
 
 def _add_version(

@@ -114,6 +114,15 @@ _SETTINGS = (
 )
 
 
+_sequence_option = option(
+    "--sequence-by COLUMN", "The change of a key with the highest value in this column wins.", str, cls=SettingOption
+)
+
+
+def _column_names(text: str) -> list[str]:
+    return [name.strip() for name in text.split(",")]
+
+
 def _to_config(options: dict[str, Any]) -> dict[str, Any]:
     settings = dict(options)
     if settings.get("compression") == "none":
@@ -149,12 +158,10 @@ def _to_config(options: dict[str, Any]) -> dict[str, Any]:
 @option(
     "--key COLUMNS",
     "Comma-separated columns that identify a row. The key and the partitions cannot change later.",
-    lambda text: [name.strip() for name in text.split(",")],
+    _column_names,
     cls=SettingOption,
 )
-@option(
-    "--sequence-by COLUMN", "The change of a key with the highest value in this column wins.", str, cls=SettingOption
-)
+@_sequence_option
 @arguments.exist_ok_option
 @setting_options(_SETTINGS)
 @_property_option
@@ -278,15 +285,23 @@ def describe(cli: Invocation, topic: str) -> None:
     examples=[
         "jjq topic alter flights --retention '30 days'",
         "jjq topic alter flights --add-column gate:string --partitions 8",
+        "jjq topic alter users --key id",
     ]
 )
 @_name
 @option("--add-column NAME:TYPE", "Append a nullable column; repeatable.", arguments.column, multiple=True)
 @option("--partitions N", "Grow to N partitions. Keys are then spread over all of them.", positive, cls=SettingOption)
+@option(
+    "--key COLUMNS",
+    "Give a key to a topic that has none, by replacing it with a copy. Refused if a key is null or occurs twice.",
+    _column_names,
+    cls=SettingOption,
+)
+@_sequence_option
 @setting_options(_SETTINGS, show_defaults=False)
 @_property_option
 def alter(cli: Invocation, topic: str, add_column: Sequence[pa.Field], **options: Any) -> None:
-    """Change settings, or add columns or partitions.
+    """Change settings, or add columns, partitions or a key.
 
     Omitted settings keep their values. Running clients need no restart.
     """

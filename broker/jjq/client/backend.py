@@ -143,7 +143,9 @@ class Client(Backend):
             require(self.features().loads, "add staged files in a swap")
             args |= {"staged": [file.to_json() for file in batch.staged], "answer_s": _COPY_S}
         if batch.change and self._session.features.versions:
-            args["change"] = list(batch.change)
+            args["change"] = [batch.change.operation, batch.change.removed]
+        if batch.details and self._session.features.version_details:
+            args["details"] = list(batch.details)
         return self._topic(
             self._name_action("swap_topic", name=name, run_id=self._session.run_id(batch.run_id), **args)
         )

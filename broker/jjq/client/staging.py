@@ -160,7 +160,9 @@ def commit(session: ClientSession, request: CommitRequest) -> Commit:
     if request.read_at:
         require(session.current_features().conditional_commits, "make the conditional commit that this write needs")
     if request.change and session.features.versions:
-        condition["change"] = list(request.change)
+        condition["change"] = [request.change.operation, request.change.removed]
+    if request.details and session.features.version_details:
+        condition["details"] = list(request.details)
     reply = session.connection.act(
         "commit",
         # A commit is safe to resend if it has a writer ID, or goes to a cluster, which keeps receipts.

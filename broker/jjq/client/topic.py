@@ -41,7 +41,7 @@ from jjq.format.statistics import Bounds, ColumnTest, Outline
 from jjq.history.continuation import CopiedPartition
 from jjq.history.failovers import Failover
 from jjq.history.swap_record import BackdatedRange
-from jjq.history.versions import FeedPage, FeedVersion, Version
+from jjq.history.versions import FeedPage, FeedVersion, Version, WriteDetails
 from jjq.model import (
     Commit,
     PartitionOffsets,
@@ -260,6 +260,12 @@ class RemoteTopicLog(TopicLog):
         reply = self._ask("versions", count=count, newest=newest)
         entries = (entry | {"places": tuple(map(tuple, entry["places"]))} for entry in reply)
         return [Version(*(entry[field.name] for field in fields(Version))) for entry in entries]
+
+    def version_details(self, oldest: int = 0, statement_id: str | None = None) -> dict[int, WriteDetails]:
+        if not self._session.features.version_details:
+            return {}
+        rows = self._ask("version_details", oldest=oldest, statement_id=statement_id)
+        return {number: WriteDetails(*values) for number, *values in rows}
 
     def has_feed_versions(self) -> bool:
         return self._session.features.feed_versions

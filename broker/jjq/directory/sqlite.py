@@ -82,7 +82,10 @@ CREATE TRIGGER IF NOT EXISTS feeds_keep_their_versions AFTER DELETE ON versions
 WHEN EXISTS (SELECT 1 FROM topics WHERE id = OLD.topic_id)
 BEGIN INSERT OR IGNORE INTO feed_versions
 VALUES (OLD.topic_id, OLD.number, OLD.recorded_at, OLD.operation, OLD.ends, OLD.lineages, 0); END"""
-_TRIGGERS = (_REPLACED_TRIGGER, _STATISTICS_TRIGGER, _FEED_VERSIONS_TRIGGER)
+_VERSION_DETAILS_TRIGGER = """
+CREATE TRIGGER IF NOT EXISTS details_end_with_their_version AFTER DELETE ON versions
+BEGIN DELETE FROM version_details WHERE origin = OLD.origin AND number = OLD.number; END"""
+_TRIGGERS = (_REPLACED_TRIGGER, _STATISTICS_TRIGGER, _FEED_VERSIONS_TRIGGER, _VERSION_DETAILS_TRIGGER)
 
 
 def _missing_additions(connection: sqlite3.Connection) -> list[str]:

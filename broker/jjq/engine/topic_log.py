@@ -17,6 +17,7 @@ from jjq.access.topic_log import KeyRead, TopicLog
 from jjq.access.topic_state import TopicState
 from jjq.api.topic import Topic
 from jjq.catalog.commit_times import seeks_by_commit
+from jjq.catalog.versions import find_details
 from jjq.config import has_snapshots
 from jjq.engine import past, topics
 from jjq.engine.change_feed.steps import FeedRead
@@ -31,7 +32,7 @@ from jjq.format.statistics import Outline
 from jjq.history.continuation import CopiedPartition
 from jjq.history.failovers import Failover
 from jjq.history.swap_record import BackdatedRange
-from jjq.history.versions import FeedPage, Version
+from jjq.history.versions import FeedPage, Version, WriteDetails
 from jjq.model import (
     Commit,
     PartitionOffsets,
@@ -209,6 +210,9 @@ class EngineTopicLog(TopicLog):
 
     def versions(self, count: int | None = None, newest: int | None = None) -> list[Version]:
         return past.list_versions(self._context, self.row(), count, newest)
+
+    def version_details(self, oldest: int = 0, statement_id: str | None = None) -> dict[int, WriteDetails]:
+        return find_details(self._context.catalog.driver, self.row().table_id, oldest, statement_id)
 
     def feed_versions(
         self, after: int | Mapping[int, int], count: int, *, record: bool = False, with_times: bool = False

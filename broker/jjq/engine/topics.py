@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import shlex
 import uuid
 from collections.abc import Callable, Mapping
 from dataclasses import replace
@@ -160,6 +161,8 @@ def _check_same_definition(
         value = getattr(config, name)
         if value != requested_value:
             flags = None if name in ("key", "sequence_by") else ""
+            if name == "key" and not value:
+                flags = f" --key {shlex.quote(','.join(requested_value))}"
             raise mismatch(
                 InvalidArgument,
                 name.removesuffix("_us"),

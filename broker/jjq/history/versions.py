@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -17,6 +18,8 @@ FORMER_NAMES = "former_names"
 TOOK_NAME_AT = "took_name_at"
 EARLIER_USE = "earlier_use"
 _WRITER_OPERATIONS = ("append", "delete", "update", "merge", "overwrite", "restore", "revert")
+_COMMAND = re.compile(r"[a-z][a-z ]{0,39}")
+_STATEMENT_ID = re.compile(r"[0-9a-f]{32}")
 
 
 class EarlierNameUse(NamedTuple):
@@ -31,21 +34,58 @@ class EarlierNameUse(NamedTuple):
         return cls(*config.get(EARLIER_USE, ()))
 
 
+class WriteDetails(NamedTuple):
+    """What a statement reports about the version that it writes. A count is None if the statement does not know it.
+
+    `command` is more specific than the version's operation: a merge that only inserts is stored as a load, for example.
+    By `statement_id`, a caller finds the version of its own statement among those of other writers.
+    """
+
+    command: str
+    inserted: int | None = None
+    updated: int | None = None
+    deleted: int | None = None
+    statement_id: str | None = None
+
+
 class Change(NamedTuple):
     """What a write does, and how many rows it removes if the writer knows that. It only labels the version."""
 
     operation: str
     removed: int | None = None
+    details: WriteDetails | None = None
 
 
 def check_change(change: Any) -> Change | None:
     if change is None:
         return None
+    if isinstance(change, Change):
+        change = change.operation, change.removed
     if not (isinstance(change, tuple | list) and len(change) == 2 and change[0] in _WRITER_OPERATIONS):
         raise InvalidArgument(
             f"change must be one of {', '.join(_WRITER_OPERATIONS)} and a count of removed rows, not {short_repr(change)}"
         )
     return Change(change[0], None if change[1] is None else check_int(change[1], "the count of removed rows"))
+
+
+def check_details(details: Any) -> WriteDetails | None:
+    if details is None:
+        return None
+    if not isinstance(details, tuple | list) or len(details) != len(WriteDetails._fields):
+        raise InvalidArgument(f"details must have {', '.join(WriteDetails._fields)}, not {short_repr(details)}")
+    command, *counts, statement_id = details
+    if not (isinstance(command, str) and _COMMAND.fullmatch(command)):
+        raise InvalidArgument(f"a command is up to 40 lowercase letters and spaces, not {short_repr(command)}")
+    for count in counts:
+        if count is not None:
+            check_int(count, "a count of rows")
+    check_statement_id(statement_id)
+    return WriteDetails(*details)
+
+
+def check_statement_id(statement_id: object) -> None:
+    if statement_id is not None and not (isinstance(statement_id, str) and _STATEMENT_ID.fullmatch(statement_id)):
+        raise InvalidArgument(f"a statement's ID is 32 hexadecimal digits, not {short_repr(statement_id)}")
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,6 +25,7 @@ from jjq.history.continuation import CORRECT
 from jjq.history.versions import Change
 from jjq.model import Commit, StagedFile, is_hidden
 from jjq.plans.copies import RecordScan, split_by_partition
+from jjq.plans.key_advice import RewriteCost, warn_if_merges_need_key
 from jjq.plans.losses import is_compacted
 from jjq.plans.moved_offsets import check_selected_unmoved
 from jjq.plans.overlaps import as_overwrite
@@ -55,6 +56,7 @@ class EditRecords(WritePlan):
     refusal: JjqError | None = None  # why there is no scratch topic, which matters only if there are edits
     selected_by: Sequence[str] = ()  # the columns that the caller tested to choose the edited records, if it knows them
     operation: str = "update"  # of the version
+    key_statement: str | None = None  # of a merge: the SQL that would give the table a key
 
     @classmethod
     def begin(cls, store: WriteStore, point: ReadPoint, metadata: Sequence[str] = ()) -> EditRecords:
@@ -102,7 +104,7 @@ class EditRecords(WritePlan):
                         open_topic(self.read_at.topic).row, self.selected_by, partition, first_offset
                     )
                 stage.write(scratch, rows.drop_columns("_partition"), partition=partition)
-        return RowSummary(edit_counts=[len(edits[0])])
+        return RowSummary(edit_counts=[len(edits[0])], delete_counts=[edits[2].true_count])
 
     def commit(
         self,
@@ -130,6 +132,7 @@ class EditRecords(WritePlan):
         self, store: WriteStore, topic: Topic, files: Sequence[StagedFile], batch: WriterBatch | None, edit_count: int
     ) -> Commit:
         """Copy the topic to a draft with the edits applied, add the new rows, and swap the draft in."""
+        cost = RewriteCost(edit_count)
 
         @functools.cache
         def commit_edits() -> list[int]:
@@ -144,19 +147,28 @@ class EditRecords(WritePlan):
                 check_may_overwrite(topic, self.read_at, Provenance("itself"))
                 if topic.schema_version != self.schema_version:
                     raise Precondition.SAME_DEFINITION.conflict(topic.name)
-                self._copy_to_draft(store, plan, RecordScan.at_point(topic, self.read_at), commit_edits(), copies)
+                self._copy_to_draft(store, plan, RecordScan.at_point(topic, self.read_at), commit_edits(), copies, cost)
                 return plan.commit(store, [*copies, *(file for file in files if not is_hidden(file.topic))], batch)
 
         first_plan = Swap.begin(store, topic.name, correction_mode(store), self.read_at)
         with first_plan.aborting(store):
-            return replace(first_plan, change=Change(self.operation, edit_count)).repeating(store, copy_and_swap)
+            commit = replace(first_plan, change=Change(self.operation, edit_count)).repeating(store, copy_and_swap)
+        if self.key_statement is not None and not commit.duplicate:
+            warn_if_merges_need_key(store, self.read_at.topic, cost, self.key_statement)
+        return commit
 
     def _copy_to_draft(
-        self, store: WriteStore, plan: Swap, records: RecordScan, partitions: list[int], copies: list[StagedFile]
+        self,
+        store: WriteStore,
+        plan: Swap,
+        records: RecordScan,
+        partitions: list[int],
+        copies: list[StagedFile],
+        cost: RewriteCost,
     ) -> None:
         """Copy `records` to the plan's draft, applying the scratch topic's edits of `partitions`.
 
-        Files that still need a commit are added to `copies`.
+        Files that still need a commit are added to `copies`, and the rewritten rows are added to `cost`.
         """
         topic = records.topic
         scratch = store.topic(str(self.scratch_topic))
@@ -171,9 +183,13 @@ class EditRecords(WritePlan):
                     tally.record_changes(partition, rows[_OFFSET], rows[_OFFSET].filter(rows[_IS_DELETE]))
                     yield partition, rows[_OFFSET]
 
+        def rewrite(old_records: RecordScan) -> Iterator[pa.RecordBatch]:
+            for batch in self._read_edited_records(pending_edits, old_records):
+                cost.add(batch)
+                yield batch
+
         if is_compacted(topic):
             _check_deletes(records, scratch)
-        rewrite = functools.partial(self._read_edited_records, pending_edits)
         send_tally = functools.partial(tally.send, records)
         copy_records(store, plan.draft, records, copies, changed_offsets(), rewrite, before_fill=send_tally)
         has_edits_of_missing_records = any(edits.peek() for edits in pending_edits.values())

@@ -33,6 +33,12 @@ def new_keys(changes: Sequence[pa.Array]) -> pa.ChunkedArray:
     return inserted_keys.filter(pc.invert(pc.is_in(inserted_keys, keys.filter(is_delete))))
 
 
+def count_inserts_and_deletes(changes: Sequence[pa.Array]) -> tuple[int, int]:
+    """Return the numbers of inserted and of deleted rows. A key that a write inserts or deletes twice counts once."""
+    keys, is_delete = pa.chunked_array(changes, _CHANGE).flatten()
+    return len(keys.filter(pc.invert(is_delete)).unique()), len(keys.filter(is_delete).unique())
+
+
 def find_collision(
     topic: Topic, point: ReadPoint, inserted_keys: pa.ChunkedArray, replaced_rows: Predicate = NEVER
 ) -> str | None:

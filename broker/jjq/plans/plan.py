@@ -30,6 +30,7 @@ from jjq.model import DRAFT_PREFIX, Commit, PartitionOffsets, StagedFile, TopicO
 from jjq.plans.copies import RecordScan, filter_of, stage_records
 from jjq.plans.deletes import find_deletes, record_superseded
 from jjq.plans.inserts import find_collision, inserts_and_deletes, new_keys
+from jjq.plans.key_advice import warn_if_properties_need_key
 from jjq.plans.local_periods import TimeExtents
 from jjq.plans.new_rows import with_checked_times
 from jjq.plans.overlaps import as_overwrite, commit_overwrite, has_later_match
@@ -80,6 +81,7 @@ class RowSummary(NamedTuple):
     partition_values: Sequence[pa.Array] = ()  # from `distinct_values`
     edit_counts: Sequence[int] = ()  # from `EditRecords.stage_edits`
     time_extents: Sequence[TimeExtents] = ()
+    delete_counts: Sequence[int] = ()  # how many of the edits are deletes
 
     @classmethod
     def combine(cls, summaries: Sequence[RowSummary]) -> RowSummary:
@@ -281,6 +283,8 @@ class Swap(WritePlan):
             with contextlib.suppress(TopicNotFound):
                 check_may_change(old_topic := store.topic(name))
         plan = cls(store.draft_topic(name, mode=mode, **definition).name, read_at, continues=mode == CORRECT)
+        if old_topic is not None and mode != "replace" and not definition.get("key"):
+            warn_if_properties_need_key(old_topic)
         with plan.aborting(store):
             # Check for a trim between the read and the draft's creation, because the swap notices only later trims. If
             # a corrected topic has retention, leave this check to the swap, which can tell a trim from retention.

@@ -11,6 +11,7 @@ from jjq.api.backend import Backend
 from jjq.api.settings import TopicSettings
 from jjq.api.topic import Topic
 from jjq.errors import TopicDeleted
+from jjq.history.versions import Change, WriteDetails
 from jjq.model import Commit, StagedFile, TopicOffsets, is_hidden
 from jjq.plans.preconditions import Precondition, check_same_table
 
@@ -48,7 +49,8 @@ class WriteStore(Protocol):
         run_id: str | None = None,
         rows_may_differ: bool = False,
         read_at: Sequence[ReadPoint] = (),
-        change: tuple[str, int | None] | None = None,
+        change: Change | None = None,
+        details: WriteDetails | None = None,
     ) -> Commit: ...
     def swap_topic(
         self,
@@ -60,7 +62,8 @@ class WriteStore(Protocol):
         query_id: str | None = None,
         run_id: str | None = None,
         staged: Sequence[StagedFile] = (),
-        change: tuple[str, int | None] | None = None,
+        change: Change | None = None,
+        details: WriteDetails | None = None,
     ) -> Topic: ...
 
 

@@ -50,6 +50,7 @@ from jjq.errors import Forbidden, InvalidArgument, InvalidName, StoreError, Topi
 from jjq.filters.parameters import Params, bind
 from jjq.format.sealed import BATCH_BYTES
 from jjq.history.continuation import CORRECT
+from jjq.history.versions import Change
 from jjq.model import (
     DRAFT_PREFIX,
     Commit,
@@ -64,6 +65,7 @@ from jjq.model import (
     check_topic,
 )
 from jjq.pipe_settings import PipeInfo, PipeSettings
+from jjq.plans.added_key import add_key, spell_key
 from jjq.plans.blanks import warning_of_lost_columns
 from jjq.plans.corrections import EVERY_ROW, Correction
 from jjq.plans.new_rows import is_in_memory, tables_of
@@ -300,12 +302,25 @@ class Store(AsyncClosing, HidesInternals):
         `partitions` is the new total. Keys are then hashed over all partitions, so a key may move to another one.
         Consumers read new partitions from offset 0. `change_columns` gives existing columns wider types or new metadata.
 
-        Raises SchemaMismatch for other schema changes, and InvalidArgument for fewer partitions. The key and the
-        partitions of a keyed topic cannot change.
+        `key` gives a key to a topic that has none, by replacing it with a copy as `swap_topic` does. If a key is null or
+        occurs twice, that raises InvalidArgument and changes nothing. The key and the partitions of a keyed topic
+        cannot change.
+
+        Raises SchemaMismatch for other schema changes, and InvalidArgument for fewer partitions.
         """
-        topic = self._open(write=True).alter_topic(
+        backend = self._open(write=True)
+        partitions = _check_optional(check_partitions, partitions)
+        if settings.get("key") is not None:
+            old_topic = self.topic(name)
+            if not old_topic.key:
+                if add_columns is not None or change_columns is not None:
+                    raise InvalidArgument("a key cannot be added together with columns; change the columns first")
+                add_key(self, old_topic, partitions, settings)
+                return self.topic(name)
+            settings["key"] = spell_key(old_topic, settings["key"])
+        topic = backend.alter_topic(
             check_topic(name),
-            _check_optional(check_partitions, partitions),
+            partitions,
             _check_optional(to_schema, add_columns, "add_columns"),
             dict(settings),
             _check_optional(to_schema, change_columns, "change_columns"),
@@ -354,21 +369,25 @@ class Store(AsyncClosing, HidesInternals):
         query_id: str | None = None,
         run_id: str | None = None,
         staged: Sequence[StagedFile] = (),
-        change: tuple[str, int | None] | None = None,
+        change: tuple[str, int | None] | Change | None = None,
+        details: tuple[str, int | None, int | None, int | None, str | None] | None = None,
     ) -> Topic:
         """Gives a draft its name in one transaction, and returns a new handle. The old topic is kept for a day.
 
         Raises CommitConflict if the old topic has changed since `draft_topic`, or since `offsets` returned `expected`,
         and TopicInUse if it has subscribers, channels, groups or pipes. If `writer_id` has committed `batch_id` before,
         the draft is discarded instead; see `commit`. The rows of files that were `staged` for the old topic are first
-        moved to the end of the draft; if the swap then fails, the draft is discarded. `change` is as in `commit`.
+        moved to the end of the draft; if the swap then fails, the draft is discarded. `change` and `details`
+        are as in `commit`.
         """
         name = check_topic(draft.name if isinstance(draft, Topic) else draft)
         if not name.startswith(DRAFT_PREFIX):
             raise InvalidArgument(f"topic {name!r} is not a draft; pass the result of draft_topic")
         if not isinstance(expected, TopicOffsets | None):
             raise InvalidArgument(f"expected must be a value from Store.offsets, not {short_repr(expected)}")
-        batch = check_commit(staged, writer_id, batch_id, query_id, run_id, rows_may_differ=True, change=change)
+        batch = check_commit(
+            staged, writer_id, batch_id, query_id, run_id, rows_may_differ=True, change=change, details=details
+        )
         if isinstance(draft, Topic):
             with warning_of_lost_columns(draft, self._open().topic):
                 return self._open(write=True).swap_topic(name, expected, batch)
@@ -964,7 +983,8 @@ class Store(AsyncClosing, HidesInternals):
         run_id: str | None = None,
         rows_may_differ: bool = False,
         read_at: Sequence[ReadPoint] = (),
-        change: tuple[str, int | None] | None = None,
+        change: tuple[str, int | None] | Change | None = None,
+        details: tuple[str, int | None, int | None, int | None, str | None] | None = None,
     ) -> Commit:
         """Makes staged files visible in the given order, in one transaction across all topics and partitions.
 
@@ -975,6 +995,7 @@ class Store(AsyncClosing, HidesInternals):
         `read_at` has a point for each keyed topic that the rows were computed from. The files are discarded with
         CommitConflict if one of their keys has changed since, or with StaleChange if one would lose by `sequence_by`.
         `change` labels the new version with an operation and the number of removed rows, as in `("delete", 3)`.
+        `details` adds a statement's command, its inserted, updated and deleted rows, and its ID, for Spark's `history`.
 
         Raises WriterConflict or StagedFileMissing without changing anything.
         """
@@ -988,6 +1009,7 @@ class Store(AsyncClosing, HidesInternals):
             rows_may_differ=rows_may_differ,
             read_at=read_at,
             change=change,
+            details=details,
         )
         return backend.commit(request)
 

@@ -11,6 +11,13 @@ WHERE p.topic_id = :topic_id ORDER BY p.partition
 INSERT INTO versions VALUES (:origin, :number, :recorded_at, :operation, :added, :removed, :writer, :topic_id,
 :schema_version, :starts, :ends, :lineages)
 
+-- name: add_version_details
+INSERT INTO version_details VALUES (:origin, :number, :command, :inserted, :updated, :deleted, :statement_id)
+
+-- name: version_details
+SELECT number, command, inserted, updated, deleted, statement_id FROM version_details
+WHERE origin = :origin AND number >= :oldest AND (:statement_id = '' OR statement_id = :statement_id)
+
 -- name: thin_versions
 -- Keeps the last 1,000 versions, and the last 500 that did more than append, each with the one before it.
 DELETE FROM versions WHERE origin = :origin

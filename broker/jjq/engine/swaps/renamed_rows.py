@@ -24,7 +24,7 @@ from jjq.engine.swaps.correction_drafts import (
 from jjq.history.continuation import Continuation
 from jjq.history.epochs import last_epoch_s
 from jjq.history.swap_record import SwapRecord
-from jjq.history.versions import Change
+from jjq.history.versions import Change, WriteDetails
 from jjq.model import (
     DRAFT_PREFIX,
     SWAP,
@@ -48,6 +48,7 @@ class VersionLabel(NamedTuple):
 
     change: Change | None = None
     writer: str | None = None
+    details: WriteDetails | None = None
 
 
 def sum_end_offsets(offsets: Sequence[PartitionOffsets]) -> int:
@@ -155,7 +156,9 @@ def take_name(
     else:
         old_version = (old_topic, versions.VersionState.of(old_topic, offsets_of(old_topic.id))) if old_topic else None
         change = label.change or Change(source.swap.mode or "replace")
-        versions.record_swap(tx, old_version, (new_topic, new_state), change, label.writer)
+        versions.record_swap(
+            tx, old_version, (new_topic, new_state), change._replace(details=label.details), label.writer
+        )
     return new_topic, new_offsets
 
 

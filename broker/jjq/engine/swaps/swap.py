@@ -286,7 +286,7 @@ def _swap_once(
             if writer is not None and known_batch(context.catalog.driver, *writer) is not None:
                 raise _RepeatedBatch
             handover.prepare()
-        label = VersionLabel(batch.change, writer[0] if writer else None)
+        label = VersionLabel(batch.change, writer[0] if writer else None, batch.details)
         swap(context, [draft_row], expected=expected, also=record_batch, label=label, handover=handover)
     except _RepeatedBatch:
         if (earlier_commit := find_repeat(context, batch)) is None:  # the writer has just been reset

@@ -187,7 +187,9 @@ def commit(
     if not changes and writer is None:
         return Commit()
     context.check_open(write=True)
-    recorded_changes = changes if versioned else {}
+    recorded_changes = {}
+    if versioned:
+        recorded_changes = {topic_id: change._replace(details=request.details) for topic_id, change in changes.items()}
     batch = CommitBatch(staged_files, writer, run_id, also, scope, check, recorded_changes)
     try:
         positions, transaction = context.sink.commit(batch)

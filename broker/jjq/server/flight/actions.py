@@ -324,13 +324,16 @@ def alter_topic(
     settings: Mapping[str, Any] | None = None,
     change_columns: bytes | None = None,
 ) -> dict[str, Any]:
-    call.topic_by_name("topic.alter", name)
+    old_topic = call.topic_by_name("topic.alter", name)
+    settings = check_object(settings, "settings")
+    if settings.get("key") is not None and not old_topic.key:  # the copy could outlast any request
+        raise InvalidArgument("the client adds a key, by copying the topic; upgrade it to jjq 0.16 or later")
     topic = call.store.alter_topic(
         name,
         partitions=partitions,
         add_columns=wire.unpack_schema(add_columns),
         change_columns=wire.unpack_schema(change_columns),
-        **check_object(settings, "settings"),
+        **settings,
     )
     call.state.forget_topic(topic.id)
     return pack_topic(topic.row)

@@ -83,6 +83,7 @@ def swap_topic(
     run_id: Any = None,
     staged: Any = None,
     change: Any = None,
+    details: Any = None,
 ) -> dict[str, Any]:
     """Give a draft its name. `expected` has the old topic's `partition, start, end, lineage`."""
     call.caller.authorize("topic.replace", name)
@@ -97,7 +98,8 @@ def swap_topic(
         offsets = TopicOffsets(expected_id, name, tuple(PartitionOffsets(*row) for row in rows))
     batch = {"writer_id": writer_id, "batch_id": batch_id, "query_id": query_id, "run_id": run_id}
     files = [] if staged is None else staged_files(call, staged)
-    return _forget_and_pack(call, call.store.swap_topic(name, expected=offsets, staged=files, change=change, **batch))
+    topic = call.store.swap_topic(name, expected=offsets, staged=files, change=change, details=details, **batch)
+    return _forget_and_pack(call, topic)
 
 
 @action
@@ -119,6 +121,13 @@ def versions(call: FlightCall, topic_id: Any, count: Any = None, newest: Any = N
         history = topic.versions(count, up_to=ANY_VERSION if newest is None else newest)
     history = rights.visible_versions(call.store, call.caller, topic, history)
     return [version.to_dict() | {"places": list(map(list, version.places))} for version in history]
+
+
+@action
+def version_details(call: FlightCall, topic_id: Any, oldest: Any = 0, statement_id: Any = None) -> list[list[Any]]:
+    """List the number, command, inserted, updated and deleted rows, and statement ID of versions from `oldest` on."""
+    details_by_number = call.topic("read", topic_id).version_details(oldest, statement_id)
+    return [[number, *details] for number, details in details_by_number.items()]
 
 
 @action

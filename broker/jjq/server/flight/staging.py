@@ -109,12 +109,13 @@ def commit(
     rows_may_differ: bool = False,
     read_at: Sequence[str] | None = None,
     change: Any = None,
+    details: Any = None,
 ) -> dict[str, Any]:
     """Make staged files visible atomically, once per writer and batch ID."""
     files = staged_files(call, staged)
     if (reply := _earlier_commit(call, files)) is None:
         options = {"batch_id": batch_id, "query_id": query_id, "run_id": run_id, "rows_may_differ": rows_may_differ}
-        options["change"] = change
+        options |= {"change": change, "details": details}
         if read_at is not None:
             options["read_at"] = [ReadPoint.from_json(text) for text in check_list(read_at, "read_at")]
             # Require read permission, because the error of a conflict reveals keys and sequence values.

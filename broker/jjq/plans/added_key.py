@@ -1,0 +1,119 @@
+"""Gives a key to a topic that has none, by replacing the topic with a keyed copy."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from typing import Any
+
+import pyarrow as pa
+
+from jjq.api.topic import Topic
+from jjq.base.checks import short_repr
+from jjq.columns import compute as pc
+from jjq.columns.declared_key import DELETED, KeyFormat
+from jjq.columns.schema import match_names
+from jjq.config import TopicConfig
+from jjq.errors import InvalidArgument
+from jjq.history.versions import Change, WriteDetails
+from jjq.model import StagedFile
+from jjq.plans.copies import RecordScan, stage_records
+from jjq.plans.plan import Swap
+from jjq.plans.repeated_keys import find_repeated_key
+from jjq.plans.repeating import current_topic_and_point, removal_as_conflict, replacement_as_conflict
+from jjq.plans.target import WriteStore
+from jjq.plans.write_details import with_details
+
+ADD_KEY = "add key"  # the command of the version
+_log = logging.getLogger("jjq.topic")
+
+
+def spell_key(topic: Topic, key: Any) -> tuple[str, ...]:
+    """Return the columns of the setting `key` as the topic's schema spells them."""
+    return tuple(match_names(TopicConfig(key=key).key or (), topic.select(None).names))
+
+
+def add_key(store: WriteStore, topic: Topic, partitions: int | None, settings: Mapping[str, Any]) -> None:
+    """Copy the topic's records to a draft with these further settings, which include `key`, and swap the draft in.
+
+    Raises InvalidArgument if a row would be lost, TopicInUse if the topic has consumers, and CommitConflict if it is
+    written meanwhile. The topic is then unchanged.
+    """
+    topic, point = current_topic_and_point(topic)
+    name = topic.name
+    plan = Swap.begin(store, name, "overwrite", point, partitions=partitions, **settings)
+    files = list[StagedFile]()
+    with plan.aborting(store, files), replacement_as_conflict(name), removal_as_conflict(store, point):
+        draft = store.topic(plan.draft)
+        records = RecordScan.at_point(topic, point)
+        key_check = _KeyCheck(records, draft)
+        key_check.run()
+        stage_records(store.stage, draft, records.read_for_copy(), files)
+        replace(plan, change=Change("overwrite")).commit(with_details(store, WriteDetails(ADD_KEY, 0, 0, 0)), files)
+    if key_check.has_other_record_keys:
+        _log.warning("the new key of topic %r has replaced its records' own keys; `jjq topic revert` undoes that", name)
+    if draft.config.retention_us is not None:
+        _log.warning("the records of topic %r were copied, so their retention starts again", name)
+
+
+class _KeyCheck:
+    """Checks that a keyed draft would have one row for each of the topic's records."""
+
+    def __init__(self, records: RecordScan, draft: Topic) -> None:
+        self._records = records
+        self._name = records.topic.name
+        self._key = draft.key or ()
+        draft_schema = draft.select(None)
+        self._key_schema = pa.schema([draft_schema.field(name) for name in (*self._key, DELETED)])
+        self._key_format = KeyFormat(self._key_schema, self._key)
+        self.has_other_record_keys = False
+
+    def run(self) -> None:
+        if (key := find_repeated_key(self._read_keys())) is not None:
+            raise self._refusal(
+                f"several of its rows have {self._describe_key(key)}",
+                "remove or change the repeated rows, or choose columns that identify a row",
+            )
+
+    def _read_keys(self) -> Iterator[pa.Array]:
+        """Yield the encoded keys. Raises InvalidArgument for a null key, or for a row that would be a delete."""
+        has_flag = DELETED in self._records.topic.select(None).names
+        columns = [*self._key, DELETED] if has_flag else self._key
+        for batch in self._records.read([*columns, "_key", "_offset"]):
+            if has_flag and batch[DELETED].true_count:
+                raise self._refusal(
+                    f"a row whose column {DELETED} is true would become a delete", "remove those rows first"
+                )
+            for name in self._key:
+                self._check_not_null(batch, name)
+            keys = self._key_format.keys_of_columns([batch[name] for name in self._key])
+            self.has_other_record_keys |= pc.not_equal(batch["_key"], keys).true_count > 0
+            yield keys
+
+    def _check_not_null(self, batch: pa.RecordBatch, name: str) -> None:
+        """Refuse a null in a key column, or in a field of one that is a struct."""
+        key_format = KeyFormat(pa.schema([self._key_schema.field(name)]), [name])
+        column = batch[name]
+        values = key_format.keys_of_columns([column]) if pa.types.is_struct(column.type) else column
+        if values.null_count:
+            row = batch.filter(values.is_null())
+            raise self._refusal(
+                f"the key column {name!r} is null at offset {row['_offset'][0]} of partition {row['_partition'][0]}",
+                "give those rows a value, or remove them",
+            )
+
+    def _describe_key(self, key: bytes) -> str:
+        try:
+            values = self._key_format.decode_key(key, self._key_schema)
+        except ValueError:  # such as a date after the year 9999
+            return f"the key {short_repr(key)}"
+        texts = {name: short_repr(value) if isinstance(value, str | bytes) else value for name, value in values.items()}
+        return " and ".join(f"{name} = {text}" for name, text in texts.items())
+
+    def _refusal(self, problem: str, advice: str) -> InvalidArgument:
+        return InvalidArgument(
+            f"topic {self._name!r} cannot get the key ({', '.join(self._key)}), because {problem}. Nothing was "
+            f"changed; {advice}",
+            topic=self._name,
+        )

@@ -1,0 +1,94 @@
+"""Advises a key for a table whose updates cost too much without one, or whose properties need one."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import logging
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import pyarrow as pa
+
+from jjq.api.topic import Topic
+from jjq.errors import JjqError
+from jjq.history.versions import ANY_VERSION
+from jjq.plans.target import WriteStore
+
+_CHANGE_FEED = "delta.enablechangedatafeed"
+_RETENTIONS = ("delta.deletedfileretentionduration", "delta.logretentionduration")
+# A merge is costly if it rewrites this many bytes, and this many rows for each row that it changes.
+_COSTLY_BYTES = 8 << 20
+_COSTLY_RATIO = 20
+# Merges count as repeated if this many of the table's recent versions are merges.
+_REPEATED_MERGES = 3
+_RECENT_VERSIONS = 50
+_log = logging.getLogger("jjq.topic")
+_warned_of_merges: set[str] = set()  # table IDs
+
+
+def key_statement(table: str, columns: Sequence[str] = ("COLUMN",)) -> str:
+    """Return the Spark SQL statement that adds a key. `table` is a topic's name, or a table's name in SQL."""
+    names = ",".join(columns).replace("\\", "\\\\").replace("'", "\\'")
+    quoted_table = f"`{table}`" if "`" not in table and not all(map(str.isidentifier, table.split("."))) else table
+    return f"ALTER TABLE {quoted_table} SET TBLPROPERTIES (key '{names}')"
+
+
+@dataclass
+class RewriteCost:
+    """What a correction has rewritten in order to change `changed_rows` rows."""
+
+    changed_rows: int
+    rewritten_rows: int = 0
+    rewritten_bytes: int = 0
+
+    def add(self, batch: pa.RecordBatch) -> None:
+        self.rewritten_rows += len(batch)
+        self.rewritten_bytes += batch.nbytes
+
+    @property
+    def is_excessive(self) -> bool:
+        return self.rewritten_bytes >= _COSTLY_BYTES and self.rewritten_rows >= _COSTLY_RATIO * self.changed_rows
+
+
+def warn_if_merges_need_key(store: WriteStore, name: str, cost: RewriteCost, statement: str) -> None:
+    """Warn after a costly merge that follows other merges, once for each process and table."""
+    if not cost.is_excessive:
+        return
+    with contextlib.suppress(JjqError):  # the merge has succeeded
+        topic = store.topic(name)
+        if topic.row.table_id in _warned_of_merges:
+            return
+        operations = [version.operation for version in topic.versions(_RECENT_VERSIONS, up_to=ANY_VERSION)]
+        if operations.count("merge") >= _REPEATED_MERGES:
+            _warned_of_merges.add(topic.row.table_id)
+            _log.warning(
+                "table %r has no key, so this MERGE rewrote %s rows to change %s, and each MERGE leaves an old copy "
+                "on disk. With a key, it writes only the changed rows. If the columns of ON identify a row, run %s",
+                name,
+                f"{cost.rewritten_rows:,}",
+                f"{cost.changed_rows:,}",
+                statement,
+            )
+
+
+def warn_if_properties_need_key(topic: Topic) -> None:
+    """Warn that replacing a topic's rows defeats the properties that ask for a change feed or for old versions."""
+    names = [
+        name
+        for name, text in topic.config.properties
+        if name.lower() in _RETENTIONS or (name.lower(), text.lower()) == (_CHANGE_FEED, "true")
+    ]
+    if names and not topic.key:
+        _warn_of_properties(topic.row.table_id, topic.name, " and ".join(names))
+
+
+@functools.lru_cache(1024)
+def _warn_of_properties(table_id: str, name: str, properties: str) -> None:
+    _log.warning(
+        "table %r has %s, but no key. Its change feed stops at a statement that updates or deletes rows, and only its "
+        "last few versions stay readable. To keep both, run %s",
+        name,
+        properties,
+        key_statement(name),
+    )

@@ -35,6 +35,7 @@ nav:
       - Spark:
           - guides/spark.md
           - guides/sql.md
+          - guides/from-delta-lake.md
           - guides/dbt.md
           - guides/spark-updates.md
           - guides/replaying.md

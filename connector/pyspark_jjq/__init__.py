@@ -13,12 +13,17 @@ from pyspark_jjq.registration import register, register_catalog
 
 if TYPE_CHECKING:
     from pyspark_jjq.source import DefaultSource
+    from pyspark_jjq.tables.table import Table
 
-__all__ = ["DefaultSource", "decode", "lookup", "register", "register_catalog", "write_batches"]
+__all__ = ["DefaultSource", "Table", "decode", "lookup", "register", "register_catalog", "write_batches"]
 
 
 def __getattr__(name: str) -> Any:
     """Import PySpark only on demand, because the host must first choose the copy that matches its JVM."""
+    if name == "Table":
+        from pyspark_jjq.tables import table
+
+        return table.Table
     if name != "DefaultSource":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from pyspark_jjq import source
@@ -27,4 +32,4 @@ def __getattr__(name: str) -> Any:
 
 
 def __dir__() -> list[str]:
-    return [*globals(), "DefaultSource"]
+    return [*globals(), "DefaultSource", "Table"]

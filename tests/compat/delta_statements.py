@@ -5,13 +5,16 @@ import random
 import sys
 from pathlib import Path
 
+from delta.tables import DeltaTable
 from pyspark.sql import SparkSession
+from pyspark.sql import functions as f
 
-from pyspark_jjq import register_catalog
-from pyspark_jjq.adapter.rewrites import AUTO_MERGE
+from pyspark_jjq import Table, register_catalog
+from pyspark_jjq.auto_merge import AUTO_MERGE
 from pyspark_jjq.write.transactions import APP_ID, VERSION
 
 TABLES = {"jjq": "jjq.t", "delta": "default.t"}
+CLASSES = {"jjq": Table, "delta": DeltaTable}
 DYNAMIC = {"spark.sql.sources.partitionOverwriteMode": "dynamic"}
 UPSERT = "WHEN MATCHED THEN UPDATE SET * WHEN NOT MATCHED THEN INSERT *"
 
@@ -21,12 +24,59 @@ def random_rows(draw, count):
     return f"SELECT bigint(id) id, bigint(n) n FROM VALUES {rows} v(id, n)"
 
 
-def statements(draw):
-    """By kind: SQL, or a query with the options to save it with; and the session's settings. `{t}` is the table."""
+def calls(spark, new, test, limit):
+    """By kind: a function of a table of either class, and the session's settings."""
+
+    def merge(table, query=new):
+        return table.alias("t").merge(spark.sql(query).alias("s"), "t.id = s.id")
+
+    def upsert(table, query):
+        return merge(table, query).whenMatchedUpdateAll().whenNotMatchedInsertAll()
+
+    def merge_with_every_clause(table):
+        builder = merge(table).whenMatchedDelete(f.col("s.n") < limit).whenMatchedUpdate(set={"n": "t.n + s.n"})
+        builder = builder.whenNotMatchedInsert("s.n IS NOT NULL", {"id": "s.id", "n": f.lit(limit)})
+        builder = builder.whenNotMatchedBySourceDelete("t.n = 0")
+        return builder.whenNotMatchedBySourceUpdate(f"t.n > {limit}", {"t.n": "0"}).execute()
+
+    def merge_by_frame_columns(table):
+        source = spark.sql(new)
+        target = table.toDF()
+        builder = table.merge(source, target.id == source.id)
+        return builder.whenMatchedUpdate(target.n < source.n, {"n": source.n - target.n}).execute()
+
+    def delete_and_restore(table):
+        version = table.history(1).first().version
+        table.delete("id >= 0")
+        table.restoreToVersion(version)
+
+    as_text = f"SELECT id, string(n) n FROM ({new})"
+    with_extra = f"SELECT id, 1 extra FROM ({new})"
+    return {
+        "merge call": (merge_with_every_clause, {}),
+        "merge call by frame columns": (merge_by_frame_columns, {}),
+        "merge call with text": (lambda table: upsert(table, as_text).execute(), {}),
+        "merge call inserts": (lambda table: merge(table).whenNotMatchedInsertAll().execute(), {}),
+        "merge call deletes twice": (
+            lambda table: merge(table, f"{new} UNION ALL {new}").whenMatchedDelete().execute(),
+            {},
+        ),
+        "merge call with evolution": (lambda table: upsert(table, with_extra).withSchemaEvolution().execute(), {}),
+        "merge call with auto merge": (lambda table: upsert(table, with_extra).execute(), {AUTO_MERGE: "true"}),
+        "update call": (lambda table: table.update(test, {"n": f"'{limit}'"}), {}),
+        "update call with columns": (lambda table: table.update(f.expr(test), {"n": f.col("n") * 2}), {}),
+        "delete call": (lambda table: table.delete(test), {}),
+        "delete call with a column": (lambda table: table.delete(f.expr(test)), {}),
+        "restore call": (delete_and_restore, {}),
+    }
+
+
+def statements(spark, draw):
+    """By kind: SQL, a call, or a query with the options to save it with; and the session's settings. `{t}` is the table."""
     new, limit = random_rows(draw, 4), draw.randint(1, 4)
     test = draw.choice([f"n < {limit}", f"NOT (n = {limit})", f"n IS NULL OR id > {limit + 4}", f"id IN (0, {limit})"])
     merge, within = f"MERGE INTO {{t}} t USING ({new}) s ON", f"SELECT * FROM ({new}) WHERE {test}"
-    return {
+    return calls(spark, new, test, limit) | {
         "insert": (f"INSERT INTO {{t}} {new}", {}),
         "delete": (f"DELETE FROM {{t}} WHERE {test}", {}),
         "delete by expression": ("DELETE FROM {t} WHERE (id + n) % 2 = 0", {}),
@@ -72,17 +122,34 @@ def statements(draw):
         ),
         "save": ((new, {}), {}),
         "save fewer columns": ((f"SELECT id FROM ({new})", {}), {}),
+        "save merging columns": ((f"SELECT id, 1 extra FROM ({new})", {"mergeSchema": "true"}), {}),
         "overwrite schema": ((f"SELECT id, string(n) text FROM ({new})", {"overwriteSchema": "true"}), {}),
     }
 
 
 def execute(spark, system, statement):
+    """Run a statement, and return the counts of a merge's `execute`."""
+    if callable(statement):
+        counts = statement(CLASSES[system].forName(spark, TABLES[system]))
+        return counts and counts.first().asDict()
     if isinstance(statement, str):
         for sql in statement.format(t=TABLES[system]).split(";"):
             spark.sql(sql)
     else:
         query, options = statement
         spark.sql(query).write.format(system).mode("overwrite").options(**options).saveAsTable(TABLES[system])
+    return None
+
+
+def last_version(spark, system):
+    history = CLASSES[system].forName(spark, TABLES[system]).history(1)
+    row = history.first()
+    return {
+        "columns": history.dtypes,
+        "version": row.version,
+        "operation": row.operation,
+        "metrics": row.operationMetrics,
+    }
 
 
 def contents(spark, system):
@@ -100,16 +167,19 @@ def run(spark, layout, kinds, draw):
             spark.sql(f"CREATE OR REPLACE TABLE jjq.t {clause} TBLPROPERTIES (partitions 2{key}) AS {rows}")
             spark.sql(f"CREATE OR REPLACE TABLE default.t USING delta {clause} AS {rows}")
             before = contents(spark, "jjq")
-        statement, settings = statements(draw)[kind]
-        step = {"kind": kind, "statement": statement, "before": before, "errors": {}}
+        statement, settings = statements(spark, draw)[kind]
+        step = {"kind": kind, "statement": str(statement), "before": before, "errors": {}, "counts": {}, "history": {}}
         for name, value in settings.items():
             spark.conf.set(name, value)
         for system in TABLES:
+            old_version = last_version(spark, system)["version"]
             try:
-                execute(spark, system, statement)
+                step["counts"][system] = execute(spark, system, statement)
             except Exception as error:
                 step["errors"][system] = str(error)[:2000]
             step[system] = contents(spark, system)
+            version = last_version(spark, system)
+            step["history"][system] = version if version.pop("version") != old_version else None
         for name in settings:
             spark.conf.unset(name)
         after = step["jjq"]
@@ -122,7 +192,7 @@ def run(spark, layout, kinds, draw):
 if __name__ == "__main__":
     layout, half, seed = json.loads(sys.argv[1])
     draw = random.Random(f"{seed} {layout}")
-    kinds = list(statements(draw))
+    kinds = list(statements(None, draw))
     draw.shuffle(kinds)
     config = {
         "spark.ui.enabled": False,

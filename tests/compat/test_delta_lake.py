@@ -1,13 +1,14 @@
-"""Random statements give Delta Lake's rows, are refused, or differ as the reference says. The first run downloads it."""
+"""Random statements give Delta Lake's rows, are refused, or differ as the guide says. The first run downloads it."""
 
 import json
+import os
 import re
 import subprocess
 import sys
 
 import pytest
 
-from tests.bench.delta import ROOT, delta_environment
+from tests.bench.delta import ROOT, delta_classes, delta_environment
 from tests.bench.run import CACHE
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.spark, pytest.mark.timeout(1800)]
@@ -21,8 +22,8 @@ REFUSALS = {
 
 
 def documented():
-    page = (ROOT / "docs/reference/spark-sql.md").read_text()
-    section = page.partition("## Differences from Delta Lake")[2].partition("\n## ")[0]
+    page = (ROOT / "docs/guides/from-delta-lake.md").read_text()
+    section = page.partition("## Where the rows differ")[2].partition("\n## ")[0]
     return set(re.findall(r"^\| (.+?) \|", section, re.MULTILINE))
 
 
@@ -31,7 +32,7 @@ def has_duplicates(table):
 
 
 def difference(step, is_keyed):
-    """The row of the reference's table that explains why two results differ, or None."""
+    """The row of the guide's table that explains why two results differ, or None."""
     ours, theirs = step["jjq"], step["delta"]
     if is_keyed and has_duplicates(theirs) and not step["kind"].startswith(("merge", "replace where")):
         same_keys = [row[0] for row in ours["rows"]] == sorted({row[0] for row in theirs["rows"]})
@@ -41,12 +42,27 @@ def difference(step, is_keyed):
     return None
 
 
+def check_counts(step):
+    """Compare the result and the history of a statement that has left equal rows."""
+    assert step["counts"]["jjq"] == step["counts"]["delta"], step
+    ours, theirs = step["history"]["jjq"], step["history"]["delta"]
+    if ours is None or theirs is None:  # a statement that changes nothing need not write a version
+        assert step["jjq"] == step["before"], step
+        return
+    assert (ours["columns"], ours["operation"]) == (theirs["columns"], theirs["operation"]), step
+    # Delta Lake's output of a merge includes the rows that it only copied.
+    names = ours["metrics"].keys() - ({"numOutputRows"} if ours["operation"] == "MERGE" else set())
+    assert names or ours["operation"] == "RESTORE", step
+    assert {name: ours["metrics"][name] for name in names} == {name: theirs["metrics"][name] for name in names}, step
+
+
 @pytest.mark.parametrize("half", [0, 1])
 @pytest.mark.parametrize("layout", list(REFUSALS))
 def test_random_statements(request, tmp_path, layout, half):
     is_keyed = layout == "keyed"
     settings = json.dumps([layout, half, request.config.option.sample_seed])
     environment = delta_environment(CACHE) | {"PYSPARK_PYTHON": sys.executable, "SPARK_LOCAL_IP": "127.0.0.1"}
+    environment["PYTHONPATH"] += os.pathsep + str(delta_classes(CACHE))
     command = [sys.executable, "-m", "tests.compat.delta_statements", settings]
     subprocess.run(command, check=True, cwd=tmp_path, env=environment)
     steps = json.loads((tmp_path / "steps.json").read_text())
@@ -61,6 +77,8 @@ def test_random_statements(request, tmp_path, layout, half):
             assert "delta" in step["errors"] or collides or step["kind"] in REFUSALS[layout], step
         elif step["jjq"] != step["delta"] or step["errors"]:
             assert difference(step, is_keyed) in documented(), step
+        else:
+            check_counts(step)
 
 
 def test_archive_job_writes_each_record_to_delta_once(tmp_path):

@@ -198,9 +198,10 @@ def test_the_declared_fields_are_those_that_java_sends_and_python_reads():
     assert found(r'request\.get\("(\w+)"', "*/*.py") | found(r'"(\w+)" (?:not )?in request\b', "*/*.py") <= declared
     assert found(r'(?:arguments|request)\.(?:put\w*|set)\("(\w+)"', "adapter/java/*") <= declared
     # Java passes these on without naming them.
-    from_replies = {"read_at", "removed", "redacted_at", "partitioned_by", "is_first_load"}
+    from_replies = {"read_at", "removed", "redacted_at", "partitioned_by", "is_first_load", "creates"}
+    from_aliases = {"statement_id"}
     from_older_jars = {"partitioned"}
-    assert declared - found(r'"(\w+)"', "adapter/java/*") <= from_replies | from_older_jars
+    assert declared - found(r'"(\w+)"', "adapter/java/*") <= from_replies | from_aliases | from_older_jars
 
 
 @pytest.mark.parametrize("method", ["schema", "writer", "streamWriter"])

@@ -4,7 +4,7 @@ import pyarrow as pa
 import pytest
 
 from pyspark_jjq import register_catalog
-from pyspark_jjq.adapter.rewrites import AUTO_MERGE
+from pyspark_jjq.auto_merge import AUTO_MERGE
 from pyspark_jjq.versions import SPARK
 from pyspark_jjq.write.partition_columns import PARTITIONED_BY, SESSION_MODE
 from pyspark_jjq.write.transactions import APP_ID, VERSION

@@ -26,6 +26,7 @@ needs_feed_option = pytest.mark.skipif(SPARK < (4, 3), reason="a table takes rea
         "docs/guides/spark.md",
         "docs/guides/running-a-job.md",
         "docs/guides/sql.md",
+        "docs/guides/from-delta-lake.md",
         "docs/guides/replaying.md",
         pytest.param("docs/guides/change-feed.md", marks=needs_feed_option),
         pytest.param("docs/reference/spark-sql.md", marks=pytest.mark.exhaustive),

@@ -12,9 +12,11 @@ from pyspark.ml.functions import array_to_vector
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as f
 
+from pyspark_jjq import register_catalog
 from pyspark_jjq.testing import Topics, topics
 from pyspark_jjq.versions import SPARK
 from tests.support import predicates
+from tests.support.table_calls import use_every_call
 
 pytestmark = pytest.mark.spark
 
@@ -128,3 +130,8 @@ def test_a_table_follows_a_widened_topic(spark: SparkSession, t: Topics, table: 
     t.store.topic("t").push({"n": 2**40})
     spark.sql(f"ALTER TABLE {table} ALTER COLUMN `n` TYPE bigint")
     assert spark.table(table).collect() == [(1,), (2,), (3,), (2**40,)]
+
+
+def test_every_call_of_the_table_class(spark: SparkSession, tmp_path: Path) -> None:
+    register_catalog(spark, path=tmp_path / "tables")
+    use_every_call(spark)

@@ -14,6 +14,7 @@ from tests.support.brokers import serving
 from tests.support.host_processes import DRIVER, descendants
 from tests.support.merges import run_merge
 from tests.support.spark_catalog import ANN, BOB, CY, UPSERT, await_rows, refused, store, stored  # noqa: F401
+from tests.support.table_calls import history_of, merge_metrics
 
 # ruff: noqa: F811
 
@@ -168,6 +169,16 @@ def real_time_mode(spark, store, checkpoint):
     assert stored(store, "out") == [ANN, BOB, CY]
 
 
+def table_class_with_an_added_key(spark, store, _):
+    store.create_topic("stock", schema={"id": int, "units": int}).push({"id": 1, "units": 5})
+    spark.sql("ALTER TABLE jjq.stock SET TBLPROPERTIES (key 'id')")
+    table = pyspark_jjq.Table.forName(spark, "jjq.stock")
+    merge = table.alias("t").merge(spark.sql("VALUES (1, '7'), (2, '8') AS s(id, units)"), "t.id = s.id")
+    merge.whenMatchedUpdateAll().whenNotMatchedInsertAll().execute()
+    assert stored(store, "stock") == [(1, 7), (2, 8)]
+    assert history_of(table, 1) == [("MERGE", merge_metrics(1, 1, 0))]
+
+
 STEPS = (
     stream_in_four_python_processes,
     batches_through_a_broker,
@@ -180,6 +191,7 @@ STEPS = (
     changes_and_time_travel,
     definitions_and_overwrites,
     daily_loads,
+    table_class_with_an_added_key,
     merge_of_a_view_without_a_key,
     change_feed_in_update_mode,
     ordered_replay_with_write_batches,

@@ -17,14 +17,22 @@ from jjq import (
     TopicExists,
 )
 from jjq.integration import Swap, merge_schemas
-from pyspark_jjq.adapter.definition import LENGTH_KEY, accepted_format, own_properties, stored_columns, topic_arguments
+from pyspark_jjq.adapter.definition import (
+    LENGTH_KEY,
+    accepted_format,
+    own_properties,
+    stored_columns,
+    topic_arguments,
+    with_old_columns,
+)
 from pyspark_jjq.adapter.description import describe
 from pyspark_jjq.adapter.messages import CatalogRequest
 from pyspark_jjq.adapter.names import is_changes, name_of, store_of, topic_of, with_new_name
-from pyspark_jjq.adapter.options import CatalogOptions
+from pyspark_jjq.adapter.options import CatalogOptions, merges_schema
 from pyspark_jjq.adapter.properties import PROVIDER, settings_of
 from pyspark_jjq.adapter.table import CatalogTable
 from pyspark_jjq.adapter.views import check_no_view, view_of
+from pyspark_jjq.auto_merge import AUTO_MERGE, is_enabled
 from pyspark_jjq.schemas import DETAILS, check_details, spark_field
 from pyspark_jjq.write.columns import looks_like_kafka
 from pyspark_jjq.write.partition_columns import (
@@ -135,6 +143,7 @@ def prepare(request: CatalogRequest) -> dict[str, Any]:
     old_topic = topic_of(request)
     check_no_view(request, old_topic)
     mode = "replace" if request.get("replace") else "create"
+    command = {"creates": f"{mode} as select"}
     options = {name.lower(): value.strip().lower() for name, value in request["options"].items()}
     session_mode = request.get("session", {}).get(SESSION_MODE) if request.get("loaded") else None
     dynamic = is_dynamic(options.get("partitionoverwritemode", session_mode))
@@ -145,6 +154,8 @@ def prepare(request: CatalogRequest) -> dict[str, Any]:
     is_partial = mode == "replace" and ("replacewhere" in options or (dynamic and has_partition_columns))
     if mode == "replace" and old_topic is not None:
         is_save = _is_save_as_table(request)
+        if is_save and not is_partial and _keeps_columns(request, options):
+            arguments = arguments | {"schema": with_old_columns(old_topic, arguments["schema"])}
         overwrites_existing_topic = is_partial or (
             is_save and (options.get("overwriteschema") == "false" or _has_definition(old_topic, request, arguments))
         )
@@ -152,7 +163,7 @@ def prepare(request: CatalogRequest) -> dict[str, Any]:
             # An older jar does not send the session.
             mode_argument = {"dynamic": dynamic} if "session" in request else {}
             return describe(request, old_topic) | {
-                "write": {"overwrite": True, "partitioned_by": partitioning, **mode_argument}
+                "write": {"overwrite": True, "partitioned_by": partitioning, **mode_argument, **command}
             }
         if is_save:
             resolve_columns(partitioning or partitioning_in(dict(old_topic.config.properties)), arguments["schema"])
@@ -163,13 +174,22 @@ def prepare(request: CatalogRequest) -> dict[str, Any]:
     if is_partial and topic_of(request) is not None:  # the draft could replace the table of a parallel first load
         plan.abort(store)
         return prepare(request)
-    write = {"draft": plan.draft, "dynamic": dynamic, "is_first_load": is_partial}
+    write = {"draft": plan.draft, "dynamic": dynamic, "is_first_load": is_partial, **command}
     return describe(request, store.topic(plan.draft), name) | {"write": write}
 
 
 def _is_save_as_table(request: CatalogRequest) -> bool:
     properties = request["properties"]
     return request["loaded"] and "provider" in properties and not own_properties(properties)
+
+
+def _keeps_columns(request: CatalogRequest, options: dict[str, str]) -> bool:
+    """Return whether an overwrite asks to merge its columns with the table's. `options` is in lower case."""
+    if options.get("overwriteschema") == "true":
+        return False
+    if "mergeschema" in options:
+        return merges_schema(options)
+    return is_enabled(request.get("session", {}).get(AUTO_MERGE))
 
 
 def _has_definition(topic: Topic, request: CatalogRequest, arguments: dict[str, Any]) -> bool:
@@ -225,6 +245,8 @@ def alter(request: CatalogRequest) -> dict[str, Any]:
     new_columns = stored_columns(new_schema, required_names)
     partitioning = partitioning_in(dict(topic.config.properties) | settings.get("properties", {}))
     resolve_columns(partitioning, new_columns if table.typed else None)
+    if settings.get("key") and not topic.key:
+        return describe(request, store.alter_topic(topic.name, **settings))
     try:
         return describe(request, store.alter_topic(topic.name, **_column_changes(old_columns, new_columns), **settings))
     except SchemaMismatch as error:

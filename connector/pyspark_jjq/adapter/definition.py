@@ -9,8 +9,8 @@ from typing import Any
 import pyarrow as pa
 from pyspark.sql.types import ArrayType, CharType, DataType, MapType, StringType, StructField, StructType, VarcharType
 
-from jjq import InvalidArgument
-from jjq.integration import DELETED
+from jjq import InvalidArgument, Topic
+from jjq.integration import DELETED, can_cast, can_represent, match_names, merge_schemas
 from pyspark_jjq.adapter.properties import INHERITED_KEY, setting_name, settings_of
 from pyspark_jjq.schemas import topic_schema
 from pyspark_jjq.write.columns import check_names
@@ -64,6 +64,29 @@ def stored_columns(schema: StructType, required_names: Collection[str]) -> pa.Sc
     return topic_schema(
         StructType([_convert_column(field, [name.lower() for name in required_names]) for field in schema])
     )
+
+
+def with_old_columns(topic: Topic, new_columns: pa.Schema) -> pa.Schema:
+    """Return the topic's columns, followed by the new ones that it lacks.
+
+    A column whose two types cannot be merged takes the new type, because the overwrite replaces all its values.
+    """
+    if topic.schema is None:
+        return new_columns
+    fields = {field.name: field for field in topic.schema if not (topic.key and field.name == DELETED)}
+    for name, new_field in zip(match_names(new_columns.names, list(fields)), new_columns, strict=True):
+        field = new_field.with_name(name)
+        fields[name] = _merge_field(fields[name], field) if name in fields else field
+    return pa.schema(fields.values())
+
+
+def _merge_field(old_field: pa.Field, new_field: pa.Field) -> pa.Field:
+    merged_field = merge_schemas(pa.schema([old_field]), pa.schema([new_field])).field(0)
+    if pa.types.is_nested(new_field.type):
+        holds_new_values = can_cast(new_field.type, merged_field.type)
+    else:
+        holds_new_values = can_represent(merged_field.type, new_field.type)
+    return merged_field if holds_new_values else new_field
 
 
 def accepted_format(properties: Mapping[str, str], formats: Collection[str]) -> str | None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from jjq import InvalidArgument
-from jjq.integration import Correction, Filter, Swap, column_paths, plan_overwrite
+from jjq.integration import Correction, Filter, Swap, WriteDetails, column_paths, plan_overwrite, with_details
 from pyspark_jjq.adapter.filters import translate_exactly
 from pyspark_jjq.adapter.messages import WriteRequest
 from pyspark_jjq.adapter.names import store_of
@@ -21,7 +21,7 @@ def truncate(request: WriteRequest) -> None:
     topic = target_of(request, CatalogTable.from_json(request["table"]))
     plan = Swap.begin(store, topic.name, "overwrite") if topic.config.sequence_by else plan_overwrite(store, topic)
     with plan.aborting(store):
-        plan.commit(store, [], batch_of(request))
+        plan.commit(with_details(store, WriteDetails("truncate")), [], batch_of(request))
 
 
 def delete(request: WriteRequest) -> None:

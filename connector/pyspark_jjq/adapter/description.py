@@ -47,6 +47,7 @@ def describe(request: CatalogRequest, topic: Topic, future_name: str | None = No
         topic, changes=changes, as_of_us=request.get("timestamp"), feed=is_feed, by_version=by_version
     )
     table = replace(table, topic=future_name or topic.name, version=version)
+    table = replace(table, call=request.get("call"), statement_id=request.get("statement_id"))
     name = table.topic if table.topic.isidentifier() else f"`{table.topic}`"
     privileges = set(request.get("privileges", ()))
     columns = copy.deepcopy(table.schema)

@@ -49,6 +49,15 @@ class CatalogRequest(Request, total=False):
     view: Json
     mode: Literal["create", "replace", "create_or_replace"]
     statement: str  # the one to refuse
+    # Of an aliased name; see aliases.py:
+    call: str
+    statement_id: str
+
+
+class ProcedureRequest(Request, total=False):
+    catalog: str
+    procedure: str
+    arguments: str  # JSON, with the table's `namespace` and `name`
 
 
 class ReadRequest(Request, total=False):
@@ -87,6 +96,7 @@ class WriteRequest(Request, total=False):
     time_zone: str  # the session's, in an overwrite
     session_mode: str  # the session's partitionOverwriteMode, in a write of the format
     partitioned_by: str  # the partitionBy of saveAsTable
+    creates: str  # the command of a CREATE or REPLACE TABLE AS SELECT
     where: list[Json]
     # What the statement has read:
     read_at: str | None
@@ -106,6 +116,8 @@ class WriteRequest(Request, total=False):
     merges: bool
     filled_columns: list[str]
     merged_columns: list[str]
+    matched_by: list[str]  # the columns that a MERGE's ON compares with its source
+    sql_name: str  # of a MERGE's target
     selected_by: list[str]
     # Its streaming query:
     streaming: bool

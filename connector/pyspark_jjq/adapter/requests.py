@@ -20,11 +20,13 @@ from pyspark_jjq.adapter import (
     description,
     merges,
     namespaces,
+    procedures,
     real_time,
     version_tables,
     views,
     writes,
 )
+from pyspark_jjq.adapter.aliases import resolve_alias
 from pyspark_jjq.adapter.cutoffs import FirstRows
 from pyspark_jjq.adapter.feed_tables import with_feed_option
 from pyspark_jjq.adapter.format_reads import FormatRead, FormatReader
@@ -51,7 +53,8 @@ _REFUSALS = {
     "metadata": "MERGE cannot use the metadata columns of its target; select them from that table in the USING query",
     "metric_view": "the catalog stores only views of a SQL query; use CREATE VIEW … AS SELECT",
     "view_name": "Spark needs a schema in a view's name; write CATALOG.topics.NAME, or run USE CATALOG and write NAME",
-    "constraint": "a table has no constraints or clustering; ALTER TABLE changes columns and properties",
+    "constraint": "a table has no clustering, and no constraint but a PRIMARY KEY, which cannot be dropped",
+    "two_keys": "a table has one key; give either a PRIMARY KEY or the property key",
     "namespace": "a schema is only a prefix of topic names, and has no properties; set them on its tables",
 }
 
@@ -70,7 +73,7 @@ def _normalize_request(request: Request) -> str:
 
 
 def answer(text: str) -> Answer:
-    request = json.loads(_normalize_request(json.loads(text)))
+    request = json.loads(_normalize_request(resolve_alias(json.loads(text))))
     if version_tables.is_versions_request(request):
         return Answer(*version_tables.answer(request))
     if request["operation"] == "real_time_sink":
@@ -238,6 +241,7 @@ _STATEMENTS: dict[str, Callable[[Any], Any]] = {
     "can_delete": deletes.can_delete,
     "truncate": deletes.truncate,
     "delete": deletes.delete,
+    "procedure": procedures.call,
     "repeated_scan": lambda request: repeated_scans.warn(request["name"]),
     "refuse": _refuse_statement,
 }

@@ -13,10 +13,10 @@ from jjq.integration import Hint, Precondition
 from pyspark_jjq import versions
 from pyspark_jjq.adapter.messages import WriteRequest
 from pyspark_jjq.adapter.table import CatalogTable
+from pyspark_jjq.auto_merge import AUTO_MERGE, is_enabled
 
 log = logging.getLogger("jjq.spark")
 
-AUTO_MERGE = "spark.databricks.delta.schema.autoMerge.enabled"
 _LOAD_AGAIN = Hint("run the statement again, on the table itself or a new DataFrame or view of it")
 _STAR = re.compile(r"(\bSET|\bINSERT|\*/|\n)[ \t]*\*(?!/)", re.IGNORECASE)  # a comment may come first
 _EVOLUTION = re.compile(r"\bWITH\s+SCHEMA\s+EVOLUTION\b", re.IGNORECASE)
@@ -57,11 +57,12 @@ def check_evolution(request: WriteRequest, table: CatalogTable) -> None:
     table_columns = {name.lower() for name in (*table.schema.names, *table.metadata.names)}
     sql = request.get("sql")
     extra_columns = [name for name in request.get("merged_columns", ()) if name.lower() not in table_columns]
-    if not extra_columns or (sql is not None and not _STAR.search(sql)):
+    is_checked_by_caller = table.call is not None  # `pyspark_jjq.Table` knows the clauses, and has added any columns
+    if not extra_columns or is_checked_by_caller or (sql is not None and not _STAR.search(sql)):
         return
     problem = f"this MERGE does not add the source's columns {', '.join(extra_columns)} to table {table.topic!r}"
     advice = "add them with ALTER TABLE first" if versions.SPARK < (4, 3) else "use MERGE WITH SCHEMA EVOLUTION"
-    if request["session"].get(AUTO_MERGE, "").strip().lower() == "true":
+    if is_enabled(request["session"].get(AUTO_MERGE)):
         raise InvalidArgument(f"{problem}, although {AUTO_MERGE} is set; {advice}, or unset that to leave them out")
     if versions.SPARK < (4, 3) and sql is None:  # mergeInto leaves no trace of its clauses
         log.warning("%s, even with withSchemaEvolution; to keep them, %s", problem, advice)

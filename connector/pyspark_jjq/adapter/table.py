@@ -44,6 +44,9 @@ class CatalogTable:
     feed: bool = False  # it was loaded with readChangeFeed
     version: int | None = None
     commit_columns: Sequence[str] = ()  # the hidden ones
+    # Only the target of `pyspark_jjq.Table` has these; see aliases.py.
+    call: str | None = None
+    statement_id: str | None = None
 
     @classmethod
     def of(

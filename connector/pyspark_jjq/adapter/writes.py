@@ -11,7 +11,15 @@ from typing import Any
 from pyspark.sql.types import StructType
 
 from jjq import InvalidArgument, ReadPoint, SchemaMismatch, StoreNotFound, Topic
-from jjq.integration import Predicate, WriterBatch, check_may_change, last_redacted, warn_of_unknown_read
+from jjq.integration import (
+    Predicate,
+    WriteDetails,
+    WriterBatch,
+    check_may_change,
+    key_statement,
+    last_redacted,
+    warn_of_unknown_read,
+)
 from pyspark_jjq.adapter import rewrites
 from pyspark_jjq.adapter.definition import DEFAULT_KEY
 from pyspark_jjq.adapter.filters import translate_exactly
@@ -81,17 +89,26 @@ def batch_writer(text: str, schema: StructType) -> writer.BatchWriter:
     overwrite = request.get("overwrite", False)
     # `own_reads` has an entry for each read of the target table, which is None if the read point is unknown.
     own_reads = request.get("own_reads", ())
+    table = CatalogTable.from_json(request["table"])
+    # `pyspark_jjq.Table` runs an update or a delete as a MERGE if it is given a Column.
+    operation = request.get("command", "update" if "changes_rows" in request else "append").lower()
+    if operation == "merge" and table.call is not None:
+        operation = table.call
+    # Spark turns a MERGE that only inserts into an append.
+    is_merge = operation == "merge" if "changes_rows" in request else request.get("merges", False)
+    command = request.get("creates") or ("merge" if is_merge else "overwrite" if overwrite else operation)
     statement = Statement(
+        details=WriteDetails(command, statement_id=table.statement_id),
+        key_statement=_key_statement(request) if is_merge else None,
         read_at=_read_point(request),
         where=None if "draft" in request else _replaced_rows(request),
         draft=request.get("draft"),
-        operation=request.get("command", "update" if "changes_rows" in request else "append").lower(),
+        operation=operation,
         has_change_columns="command" in request,
         has_edit_columns="edits_rows" in request,
         selected_by=_selecting_columns(request),
         filled_columns=request.get("filled_columns", ()),
-        # Spark turns a MERGE that only inserts into an append.
-        is_merge=request.get("command") == "MERGE" if "changes_rows" in request else request.get("merges", False),
+        is_merge=is_merge,
         source="itself" if own_reads else "elsewhere",
         may_read_later=None in own_reads,
         is_dynamic=request.get("dynamic", False) or _is_dynamic_insert(request),
@@ -107,6 +124,13 @@ def batch_writer(text: str, schema: StructType) -> writer.BatchWriter:
             if None in own_reads:
                 warn_of_unknown_read(topic.row.table_id, topic.name)
     return table_writer
+
+
+def _key_statement(request: WriteRequest) -> str | None:
+    """Return the statement that would make the columns of a MERGE's ON the key, if a table can have one."""
+    if not request["table"]["typed"] or not request.get("matched_by"):
+        return None
+    return key_statement(request["sql_name"], request["matched_by"])
 
 
 def _is_dynamic_insert(request: WriteRequest) -> bool:
@@ -221,7 +245,7 @@ def check_update_mode(target: Destination) -> None:
     if not target.key and target.target_schema is not None:
         raise InvalidArgument(
             f"update mode needs a key to replace the earlier results, but table {target.options.topic!r} has none; "
-            "write to a new table that is created with the grouping columns as its key"
+            f"make the grouping columns its key with {key_statement(str(target.options.topic))}"
         )
 
 

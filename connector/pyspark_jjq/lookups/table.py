@@ -10,7 +10,7 @@ from typing import Any
 import pyarrow as pa
 
 from jjq import InvalidArgument, Topic
-from jjq.integration import DELETED
+from jjq.integration import DELETED, key_statement
 from pyspark_jjq.options.parse import BROKER_OPTIONS, parse_source
 from pyspark_jjq.options.values import suggest_name
 from pyspark_jjq.stores import DriverPath, open_store
@@ -73,8 +73,8 @@ class TableDefinition:
         """Return a topic's current definition. Raises InvalidArgument if it has no key."""
         if not topic.key or topic.schema is None:
             raise InvalidArgument(
-                f"lookup needs a keyed topic, but {topic.name!r} has no key columns; use Spark's join, or write its "
-                'rows to a new topic with .option("key", ...)',
+                f"lookup needs a keyed topic, but {topic.name!r} has no key columns; use Spark's join, or give it "
+                f"a key with {key_statement(topic.name)} or `jjq topic alter --key`",
                 topic=topic.name,
             )
         schema = pa.schema([column for column in topic.schema if column.name != DELETED])

@@ -343,6 +343,11 @@ def _classify_options(
             raise InvalidArgument(
                 f"{other_side_names[lower_name]} is an option for a {side}, not a {operation}; remove it"
             )
+        elif lower_name in ("ignoredeletes", "ignorechanges") and operation == "read":
+            raise InvalidArgument(
+                f"Delta Lake has replaced the option {name} with skipChangeCommits, and jjq has only that; it skips the "
+                "statements that update or delete rows"
+            )
         elif lower_name == "paths":
             raise InvalidArgument(
                 "cannot read several paths at once; read each store as its own DataFrame and union them"

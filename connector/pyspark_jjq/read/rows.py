@@ -301,15 +301,15 @@ class RowFormat:
             )
         if not is_pruned:
             for topic in topics:
-                rows._check_deletes(topic)
+                rows._check_deletes(topic, "leave the schema out and call load() again")
         return rows
 
-    def _check_deletes(self, topic: Topic) -> None:
+    def _check_deletes(self, topic: Topic, advice: str) -> None:
         """Require a read of a keyed topic's changes to return `_deleted`, or to filter by it."""
         if topic.key and not self.omits_deletes and DELETED not in map(str.lower, self.arrow_schema.names):
             raise InvalidArgument(
                 f"topic {topic.name!r} is keyed, and its deletes would look like rows without the column {DELETED}; "
-                f"add {DELETED} BOOLEAN to the schema of the read, or leave the schema out and call load() again",
+                f"add {DELETED} BOOLEAN to the schema of the read, or {advice}",
                 topic=topic.name,
             )
 
@@ -332,7 +332,7 @@ class RowFormat:
             raise InvalidArgument(
                 f"topic {topic.name!r} has none of the columns that this query reads ({', '.join(map(repr, columns))}); exclude it from the subscription"
             )
-        self._check_deletes(topic)
+        self._check_deletes(topic, "if the read gives no schema, define the query again, because the key is new to it")
         self.check_types(topic)
         stored_names = self.stored_names(topic)
         for field in topic_schema(self.schema):

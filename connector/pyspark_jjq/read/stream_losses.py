@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from jjq import Forbidden, TopicDeleted
-from jjq.integration import is_hidden
+from jjq.integration import is_hidden, key_statement
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read.offsets import StreamPosition
 from pyspark_jjq.read.ranges import LossPolicy
@@ -17,7 +17,7 @@ START_OVER = (
 )
 FEED_NEEDS_KEY = (
     "A change feed has the rows of an UPDATE, DELETE or MERGE only if its table has a key. Give it one, as in "
-    "CREATE OR REPLACE TABLE t TBLPROPERTIES (key 'id') AS SELECT * FROM t"
+    + key_statement("t", ["id"])
 )
 
 

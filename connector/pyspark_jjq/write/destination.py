@@ -29,11 +29,14 @@ from jjq.integration import (
     ChangeRows,
     Overwrite,
     RowSummary,
+    WriteDetails,
     WritePlan,
     WriterBatch,
     conform,
+    count_changes,
     match_names,
     visible_name,
+    with_details,
 )
 from jjq.integration import compute as pc
 from pyspark_jjq.options.parse import SinkOptions, warn_ignored
@@ -87,6 +90,7 @@ class Destination(abc.ABC):
     driver_path: DriverPath | None = None
     ignores_timestamps: bool = False  # the frame has record times, but the topic assigns its own
     ignored_settings: str = ""  # the options for a new topic that differ from the existing one
+    details: WriteDetails | None = None  # of the version, without the counts
 
     @property
     def knows_partitioning(self) -> bool:
@@ -178,6 +182,8 @@ class Destination(abc.ABC):
         summaries: Sequence[RowSummary],
         session: TaskSession,
     ) -> Commit:
+        if self.details is not None:
+            store = with_details(store, count_changes(self.details, files, summaries))
         if self.guard is None:
             return self.plan.commit(store, files, batch, summaries)
         return self.guard.commit(self.plan, store, files, batch, summaries, session)

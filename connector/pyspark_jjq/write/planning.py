@@ -31,6 +31,7 @@ from jjq.integration import (
     Provenance,
     RowSummary,
     Swap,
+    WriteDetails,
     WritePlan,
     WriterBatch,
     check_losses,
@@ -79,6 +80,8 @@ class Statement:
     overwrites_partitions: bool = False  # it is dynamic in a static session, as overwritePartitions() is
     is_first_load: bool = False  # its draft stands for only some rows of a table that does not exist yet
     time_zone: str | None = None  # the session's, unless only the tasks can see it
+    details: WriteDetails | None = None  # of its version, without the counts
+    key_statement: str | None = None  # see `EditRecords`
 
 
 class _InsertMissing(Overwrite):
@@ -116,7 +119,8 @@ def plan_batch(options: SinkOptions, schema: StructType, overwrite: bool, statem
     if options.replace_where is not None:
         raise InvalidArgument('replaceWhere chooses the rows that an overwrite replaces; add .mode("overwrite")')
     if statement.has_edit_columns and statement.read_at is not None:
-        return EditDestination.of(options, schema, statement.read_at, statement.operation, statement.selected_by)
+        edit_target = EditDestination.of(options, schema, statement.read_at, statement.operation, statement.selected_by)
+        return with_plan(edit_target, replace(edit_target.plan, key_statement=statement.key_statement))
     if statement.has_change_columns:
         schema = StructType(schema.fields[: -len(CHANGE_COLUMNS)])
     target = resolve_destination(options, schema, streaming=False)

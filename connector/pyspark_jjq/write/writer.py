@@ -30,6 +30,7 @@ from jjq.integration import (
     RunId,
     StageOwner,
     Swap,
+    WriteDetails,
     WriterBatch,
     WrittenTopic,
     check_may_change,
@@ -341,6 +342,7 @@ class BatchWriter(DataSourceArrowWriter):
                 "writerId and batchId must be set together in a batch write, as must txnAppId and txnVersion; set both (foreachBatch supplies a batch ID) or neither"
             )
         target = plan_batch(options, schema, overwrite, statement)
+        target = replace(target, details=statement.details or WriteDetails("overwrite" if overwrite else "append"))
         self.target = target
         if target.is_new and not overwrite:
             if self.run is not None and _has_committed(options.path, options.writer_id, self.run.query_id):
@@ -453,7 +455,8 @@ class StreamWriter(DataSourceStreamArrowWriter):
         check_appends(options, only_appends=not overwrite)
         if options.batch_id is not None:
             raise InvalidArgument("batchId is for batch writes: in a stream Spark numbers the batches; remove it")
-        self.target = resolve_destination(options, schema, streaming=True, overwrite=overwrite)
+        target = resolve_destination(options, schema, streaming=True, overwrite=overwrite)
+        self.target = replace(target, details=WriteDetails("stream overwrite" if overwrite else "stream"))
         if overwrite and self.target.key:
             if not isinstance(self.target.plan, Append):  # only an append-only topic has another plan
                 check_may_change(open_store(options.path).topic_by_id(self.target.topic_id))

@@ -68,6 +68,12 @@ def delta_environment(
     }
 
 
+def delta_classes(cache: Path) -> Path:
+    """Return Delta Lake's jar, from which Python can import the package `delta`."""
+    _, artifact, version = DELTA
+    return jars(cache, *DELTA, IN_SPARK) / f"{artifact}-{version}.jar"
+
+
 def _apart(name: str, run: Run) -> list[Row]:
     module = "tests.bench.delta.pipes" if name == "delta-pipe" else "tests.bench.delta"
     try:

@@ -5,10 +5,28 @@ Arguments: the store, and the jar of a Spark Connect server to start. Without a 
 
 import sys
 import tempfile
+from pathlib import Path
 
 from pyspark.sql import SparkSession
 
-from pyspark_jjq import register_catalog
+from pyspark_jjq import Table, register_catalog
+
+
+def merge_a_stream(spark: SparkSession) -> None:
+    """Use `Table` in the client, and in foreachBatch, which runs in a process of the server."""
+    sys.path.append(str(Path(__file__).parents[3]))
+    from tests.support.table_calls import use_every_call
+
+    def merge(batch, _):
+        table = Table.forName(batch.sparkSession, "jjq.worst").alias("t")
+        table.merge(batch.alias("s"), "t.carrier = s.carrier").whenNotMatchedInsertAll().execute()
+
+    use_every_call(spark)
+    spark.sql("CREATE TABLE jjq.worst (carrier STRING, delay INT) TBLPROPERTIES (key 'carrier')")
+    with tempfile.TemporaryDirectory() as checkpoint:
+        writer = spark.readStream.table("jjq.late").writeStream.trigger(availableNow=True)
+        writer.foreachBatch(merge).start(checkpointLocation=checkpoint).awaitTermination()
+    assert spark.table("jjq.worst").collect() == [("UA", 31)]
 
 
 def main(store: str, jar: str | None = None) -> None:
@@ -27,6 +45,8 @@ def main(store: str, jar: str | None = None) -> None:
     with tempfile.TemporaryDirectory() as checkpoint:
         writer = spark.readStream.table("jjq.late").writeStream.trigger(availableNow=True)
         writer.toTable("jjq.copy", checkpointLocation=checkpoint).awaitTermination()
+    if jar:
+        merge_a_stream(spark)
     spark.stop()
 
 

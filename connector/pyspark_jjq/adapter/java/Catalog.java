@@ -5,7 +5,6 @@ import com.fasterxml.jackson.databind.node.ArrayNode;
 import com.fasterxml.jackson.databind.node.ObjectNode;
 import java.util.ArrayList;
 import java.util.Arrays;
-import java.util.Collections;
 import java.util.HashMap;
 import java.util.HashSet;
 import java.util.List;
@@ -20,6 +19,7 @@ import org.apache.spark.sql.catalyst.util.CharVarcharUtils;
 import org.apache.spark.sql.catalyst.util.ResolveDefaultColumns;
 import org.apache.spark.sql.connector.catalog.Identifier;
 import org.apache.spark.sql.connector.catalog.NamespaceChange;
+import org.apache.spark.sql.connector.catalog.ProcedureCatalog;
 import org.apache.spark.sql.connector.catalog.StagedTable;
 import org.apache.spark.sql.connector.catalog.StagingTableCatalog;
 import org.apache.spark.sql.connector.catalog.SupportsNamespaces;
@@ -27,6 +27,7 @@ import org.apache.spark.sql.connector.catalog.Table;
 import org.apache.spark.sql.connector.catalog.TableCatalogCapability;
 import org.apache.spark.sql.connector.catalog.TableChange;
 import org.apache.spark.sql.connector.catalog.TableWritePrivilege;
+import org.apache.spark.sql.connector.catalog.procedures.UnboundProcedure;
 import org.apache.spark.sql.connector.expressions.Transform;
 import org.apache.spark.sql.internal.SQLConf;
 import org.apache.spark.sql.types.StructField;
@@ -34,6 +35,9 @@ import org.apache.spark.sql.types.StructType;
 import org.apache.spark.sql.util.CaseInsensitiveStringMap;
 import org.slf4j.LoggerFactory;
 import scala.util.Failure;
+// since Spark 4.1
+import org.apache.spark.sql.connector.catalog.TableInfo;
+// end
 // since Spark 4.2
 import org.apache.spark.sql.catalyst.analysis.NoSuchViewException;
 import org.apache.spark.sql.catalyst.analysis.ViewAlreadyExistsException;
@@ -54,6 +58,7 @@ public final class Catalog implements StagingTableCatalog,
     // since Spark 4.2
     RelationCatalog,
     // end
+    ProcedureCatalog,
     SupportsNamespaces {
   private volatile String name;
   private volatile CaseInsensitiveStringMap store;
@@ -79,7 +84,12 @@ public final class Catalog implements StagingTableCatalog,
 
   @Override
   public Set<TableCatalogCapability> capabilities() {
-    return Collections.singleton(TableCatalogCapability.SUPPORT_COLUMN_DEFAULT_VALUE);
+    Set<TableCatalogCapability> capabilities = new HashSet<TableCatalogCapability>();
+    capabilities.add(TableCatalogCapability.SUPPORT_COLUMN_DEFAULT_VALUE);
+    // since Spark 4.1
+    capabilities.add(TableCatalogCapability.SUPPORT_TABLE_CONSTRAINT);
+    // end
+    return capabilities;
   }
 
   @Override
@@ -197,6 +207,39 @@ public final class Catalog implements StagingTableCatalog,
     return new NewTable(id, about(id).put("replace", true), schema, partitioning, properties);
   }
 
+  // since Spark 4.1
+  @Override
+  public Table createTable(Identifier id, TableInfo table) throws TableAlreadyExistsException {
+    return createTable(id, table.schema(), table.partitions(), PrimaryKeys.propertiesOf(table));
+  }
+
+  @Override
+  public StagedTable stageCreate(Identifier id, TableInfo table) {
+    return stageCreate(id, table.schema(), table.partitions(), PrimaryKeys.propertiesOf(table));
+  }
+
+  @Override
+  public StagedTable stageReplace(Identifier id, TableInfo table) {
+    return stageCreateOrReplace(id, table);
+  }
+
+  @Override
+  public StagedTable stageCreateOrReplace(Identifier id, TableInfo table) {
+    return stageCreateOrReplace(id, table.schema(), table.partitions(), PrimaryKeys.propertiesOf(table));
+  }
+
+  /** The procedures serve only pyspark_jjq.Table, so none is listed. */
+  @Override
+  public Identifier[] listProcedures(String[] namespace) {
+    return new Identifier[0];
+  }
+  // end
+
+  @Override
+  public UnboundProcedure loadProcedure(Identifier id) {
+    return new TableProcedure(id.name(), within(id.namespace()));
+  }
+
   @Override
   public Table alterTable(Identifier id, TableChange... changes) throws NoSuchTableException {
     TopicTable table = load(id, about(id));
@@ -215,6 +258,10 @@ public final class Catalog implements StagingTableCatalog,
         throw Call.refuse("default");
       } else if (change instanceof TableChange.UpdateColumnDefaultValue) {
         checkDefault(table.schemaAfter(changes), ((TableChange.ColumnChange) change).fieldNames()[0]);
+      // since Spark 4.1
+      } else if (change instanceof TableChange.AddConstraint) {
+        properties.put(PrimaryKeys.PROPERTY, PrimaryKeys.columnsOf(((TableChange.AddConstraint) change).constraint()));
+      // end
       } else if (!(change instanceof TableChange.ColumnChange)) {
         throw Call.refuse("constraint");
       }

@@ -8,7 +8,10 @@ import java.util.ArrayList;
 import java.util.List;
 import org.apache.spark.sql.catalyst.expressions.Alias;
 import org.apache.spark.sql.catalyst.expressions.Attribute;
+import org.apache.spark.sql.catalyst.expressions.AttributeSet;
 import org.apache.spark.sql.catalyst.expressions.Cast;
+import org.apache.spark.sql.catalyst.expressions.EqualNullSafe;
+import org.apache.spark.sql.catalyst.expressions.EqualTo;
 import org.apache.spark.sql.catalyst.expressions.Expression;
 import org.apache.spark.sql.catalyst.expressions.Literal;
 import org.apache.spark.sql.catalyst.expressions.PythonUDF;
@@ -52,7 +55,7 @@ final class Plans {
         describeFilled(arguments.putArray("filled_columns"), write);
         describeOwnReads(arguments.putArray("own_reads"), write, table);
         if (readsTarget(write) && arguments.path("command").asText("MERGE").equals("MERGE")) {
-          describeMerge(arguments, write);
+          describeMerge(arguments.put("sql_name", table.name()), write);
         }
         if (write instanceof RowLevelWrite && readsTarget(write)) {
           describeSelection(arguments.putArray("selected_by"), write);
@@ -191,6 +194,9 @@ final class Plans {
   /** Adds the text of a MERGE, and the columns of its source, which Spark has joined with the table. */
   private static void describeMerge(ObjectNode arguments, V2WriteCommand write) {
     scala.Option<String> sql = ((TreeNode<?>) write.query()).origin().sqlText();
+    if (write instanceof RowLevelWrite) {
+      describeMatch(arguments.putArray("matched_by"), ((RowLevelWrite) write).condition(), targetRead(write));
+    }
     ArrayNode columns = arguments.put("sql", sql.isDefined() ? (String) sql.get() : null).putArray("merged_columns");
     for (Object node : nodes(write.query())) {
       if (node instanceof Join) {
@@ -202,6 +208,26 @@ final class Plans {
         return;
       }
     }
+  }
+
+  /** Adds the table's columns that a MERGE's condition compares for equality with values of its source. */
+  private static void describeMatch(ArrayNode names, Expression condition, LogicalPlan target) {
+    for (Object column : list(target.output())) {
+      for (Object term : PlanNodes.conjuncts(condition)) {
+        if (comparesWithSource(term, (Attribute) column, target)) {
+          names.add(((Attribute) column).name());
+          break;
+        }
+      }
+    }
+  }
+
+  private static boolean comparesWithSource(Object term, Attribute column, LogicalPlan target) {
+    if (!(term instanceof EqualTo || term instanceof EqualNullSafe)) {
+      return false;
+    }
+    AttributeSet usedColumns = ((Expression) term).references();
+    return usedColumns.contains(column) && !usedColumns.subsetOf(target.outputSet());
   }
 
   /** Adds the table's columns that the conditions of a DELETE, UPDATE or MERGE test. */

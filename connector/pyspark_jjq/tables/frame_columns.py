@@ -1,0 +1,122 @@
+"""Lets a merge use the Columns of `Table.toDF()`.
+
+Such a Column belongs to its DataFrame's read of the table, but a statement reads its target anew. Each reference is
+therefore replaced by the column's qualified name. Classic Spark and Spark Connect represent references differently.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+from pyspark.sql import Column, DataFrame
+
+from jjq import InvalidArgument
+from pyspark_jjq.registration import is_remote
+from pyspark_jjq.tables.sql_text import parse_name, quote_name
+
+_FRAME_ID = "__dataset_id"  # the metadata in which classic Spark records the DataFrame that a Column came from
+
+
+class ReturnedFrames:
+    """Remembers the DataFrames that a table and its aliases have returned."""
+
+    def __init__(self) -> None:
+        self._qualifiers: set[str] = set()  # the table's name and aliases, in lower case
+        self._plan_ids: set[int] = set()  # on Spark Connect
+
+    def add(self, frame: DataFrame, qualifier: str) -> None:
+        self._qualifiers.add(qualifier.lower())
+        if is_remote(frame.sparkSession):
+            self._plan_ids.add(_plan_of(frame)._plan_id)
+
+    def rebind(self, column: Column, source: DataFrame, qualifier: Sequence[str]) -> Column:
+        """Return the column with its references to those DataFrames replaced by names that begin with `qualifier`."""
+        if not self._qualifiers:
+            return column
+        if is_remote(source.sparkSession):
+            return self._rebind_remote(column, source, qualifier)
+        return self._rebind_classic(column, source, qualifier)
+
+    def _rebind_classic(self, column: Column, source: DataFrame, qualifier: Sequence[str]) -> Column:
+        spark = source.sparkSession
+        jvm: Any = spark._jvm
+        source_columns = source._jdf.queryExecution().analyzed().outputSet()
+
+        def is_of_target(attribute: Any) -> bool:
+            if attribute.qualifier().isEmpty() or attribute.qualifier().last().lower() not in self._qualifiers:
+                return False
+            if not source_columns.contains(attribute):
+                return True
+            metadata = attribute.metadata()
+            if metadata.contains(_FRAME_ID) and metadata.getLong(_FRAME_ID) == source._jdf.id():
+                return False
+            raise _ambiguity_error(attribute.name())
+
+        def rewrite(expression: Any) -> Any:
+            if expression.nodeName() == "AttributeReference" and is_of_target(expression):
+                name = quote_name(*qualifier, expression.name())
+                return jvm.org.apache.spark.sql.catalyst.analysis.UnresolvedAttribute.quotedString(name)
+            children = expression.children()
+            if children.isEmpty():
+                return expression
+            new_children = [rewrite(children.apply(index)) for index in range(children.size())]
+            return expression.withNewChildren(jvm.PythonUtils.toSeq(new_children))
+
+        new_expression = rewrite(spark._jsparkSession.expression(column._jc))
+        return Column(jvm.org.apache.spark.sql.classic.ExpressionUtils.column(new_expression))
+
+    def _rebind_remote(self, column: Column, source: DataFrame, qualifier: Sequence[str]) -> Column:
+        from pyspark.sql.connect.column import Column as RemoteColumn
+        from pyspark.sql.connect.expressions import ColumnReference
+
+        source_plan = _plan_of(source)
+        source_plan_ids = set(_plan_ids(source_plan))
+
+        def rewrite(reference: Any) -> Any:
+            if reference._plan_id not in self._plan_ids or reference._plan_id == source_plan._plan_id:
+                return reference
+            name = reference._unparsed_identifier
+            if reference._plan_id in source_plan_ids:
+                raise _ambiguity_error(name)
+            return ColumnReference(quote_name(*qualifier, *(parse_name(name) or [name])))
+
+        remote_column: Any = column
+        return RemoteColumn(_map_references(remote_column._expr, rewrite))
+
+
+def _plan_of(frame: Any) -> Any:
+    return frame._plan
+
+
+def _plan_ids(node: Any) -> Iterator[int]:
+    """Yield the IDs of a Spark Connect plan and of its inputs."""
+    from pyspark.sql.connect.plan import LogicalPlan
+
+    yield node._plan_id
+    for value in vars(node).values():
+        if isinstance(value, LogicalPlan):
+            yield from _plan_ids(value)
+
+
+def _map_references(node: Any, rewrite: Callable[[Any], Any]) -> Any:
+    """Return a copy of a Spark Connect expression in which `rewrite` has replaced each reference to a column."""
+    from pyspark.sql.connect.expressions import ColumnReference, Expression
+
+    if isinstance(node, ColumnReference):
+        return rewrite(node)
+    if type(node) in (list, tuple):
+        return type(node)(_map_references(element, rewrite) for element in node)
+    if not isinstance(node, Expression):
+        return node
+    new_node = copy.copy(node)
+    vars(new_node).update({name: _map_references(value, rewrite) for name, value in vars(node).items()})
+    return new_node
+
+
+def _ambiguity_error(name: str) -> InvalidArgument:
+    return InvalidArgument(
+        f"column {name!r} could belong to the table or to the source, which is derived from the table's toDF(); give "
+        'both an alias, and name the column as in col("t.id")'
+    )

@@ -1,0 +1,82 @@
+"""`Table.optimize` and `Table.vacuum`, which both run the store's maintenance."""
+
+from __future__ import annotations
+
+import functools
+import logging
+from collections.abc import Sequence
+from typing import Any
+
+from pyspark.sql import DataFrame
+
+from jjq import InvalidArgument
+from jjq.integration import format_duration, key_statement, short_repr
+from pyspark_jjq.tables import results
+from pyspark_jjq.tables.catalog_name import CatalogName
+
+log = logging.getLogger("jjq.spark")
+
+_HOUR_US = 3_600_000_000
+
+
+class OptimizeBuilder:
+    """The result of `Table.optimize`."""
+
+    def __init__(self, name: CatalogName) -> None:
+        self._name = name
+
+    def where(self, partitionFilter: str) -> OptimizeBuilder:
+        """Return the builder. Maintenance covers these partitions and all others, but rewrites only small files."""
+        if not isinstance(partitionFilter, str):
+            raise InvalidArgument(f"partitionFilter must be SQL text, not {short_repr(partitionFilter)}")
+        return self
+
+    def executeCompaction(self) -> DataFrame:
+        """Run maintenance, which merges small files. Return the numbers of the table's added and removed files."""
+        report = _maintain(self._name)
+        metrics = {"numFilesAdded": report["added_files"], "numFilesRemoved": report["removed_files"]}
+        return results.to_frame(self._name.spark, results.OPTIMIZE, [{"metrics": metrics}])
+
+    def executeZOrderBy(self, *cols: str | Sequence[str]) -> DataFrame:
+        """Like `executeCompaction`. It warns once that the rows keep their order."""
+        _warn_once(
+            f"table {self._name.sql} is not Z-ordered, because its rows keep their order; its small files are merged. "
+            "Filters skip files by their minimum and maximum values, so sort the rows before you write them"
+        )
+        return self.executeCompaction()
+
+
+def vacuum(name: CatalogName, retention_hours: float | None) -> DataFrame:
+    """Run maintenance, and warn once if it does not keep versions for `retention_hours`."""
+    is_number = isinstance(retention_hours, int | float) and not isinstance(retention_hours, bool)
+    if retention_hours is not None and not (is_number and 0 <= retention_hours < float("inf")):
+        raise InvalidArgument(f"retentionHours must be a number from 0 up, not {short_repr(retention_hours)}")
+    report = _maintain(name)
+    if retention_hours is not None and report["history_us"] != round(retention_hours * _HOUR_US):
+        _warn_once(f"vacuum does not apply retentionHours to table {name.sql}. {_retention_advice(name, report)}")
+    return name.spark.range(0).select()
+
+
+def _retention_advice(name: CatalogName, report: dict[str, Any]) -> str:
+    if not report["has_key"]:
+        return (
+            "Its replaced versions are kept for a day at most, and Store.erase_replaced deletes them at once. To choose "
+            f"a period, run {key_statement(name.sql)}, and set the property history"
+        )
+    period = "forever" if report["history_us"] is None else f"for {format_duration(report['history_us'])}"
+    return (
+        f"Its replaced and deleted rows are kept {period}; to change that, run ALTER TABLE {name.sql} SET TBLPROPERTIES "
+        "(history '7 days')"
+    )
+
+
+def _maintain(name: CatalogName) -> dict[str, Any]:
+    report: dict[str, Any] = name.call("maintain")  # a repeat is harmless
+    for problem in report["problems"]:
+        log.warning("the maintenance of table %s is incomplete: %s", name.sql, problem)
+    return report
+
+
+@functools.lru_cache(1024)
+def _warn_once(message: str) -> None:
+    log.warning("%s", message)

@@ -1,0 +1,129 @@
+"""Adding a key in SQL, the advice to add one, and Delta Lake's options for new columns."""
+
+import re
+
+import pyarrow as pa
+import pytest
+from pyspark.errors import AnalysisException, StreamingQueryException
+
+from pyspark_jjq.auto_merge import AUTO_MERGE
+from pyspark_jjq.versions import SPARK
+from tests.support.spark_catalog import ANN, BOB, CY, await_rows, refused, rows, store, stored
+from tests.support.spark_warnings import jjq_warnings
+
+__all__ = ["jjq_warnings", "store"]
+pytestmark = pytest.mark.spark
+ADD_KEY = "ALTER TABLE jjq.log SET TBLPROPERTIES (key 'id')"
+
+
+def test_statement_keeps_properties_and_partition_columns(spark, store):
+    spark.sql("CREATE TABLE jjq.t (id INT COMMENT 'own', day DATE) PARTITIONED BY (day) TBLPROPERTIES ('user.a' 'b')")
+    spark.sql("INSERT INTO jjq.t VALUES (71, DATE '2027-01-01'), (71, DATE '2027-01-02')")
+    description = rows(spark, "DESCRIBE jjq.t")
+    properties = rows(spark, "SHOW TBLPROPERTIES jjq.t")
+    refused(spark, "ALTER TABLE jjq.t SET TBLPROPERTIES (key 'id')", "id = 71")
+    for _ in range(2):
+        spark.sql("ALTER TABLE jjq.t SET TBLPROPERTIES (key 'id,day')")
+    assert rows(spark, "DESCRIBE jjq.t") == description
+    assert rows(spark, "SHOW TBLPROPERTIES jjq.t") == sorted([*properties, ("key", "id,day")], key=repr)
+    assert len(stored(store, "t")) == 2
+
+
+@pytest.mark.skipif(SPARK < (4, 1), reason="Spark 4.0 parses no constraints")
+def test_primary_key_declares_the_key(spark, store):
+    spark.sql("CREATE TABLE jjq.a (id INT PRIMARY KEY, n INT DEFAULT 3)")
+    spark.sql("CREATE OR REPLACE TABLE jjq.b (id INT, `the day` DATE, PRIMARY KEY (`the day`, id))")
+    spark.sql("ALTER TABLE jjq.log ADD CONSTRAINT pk PRIMARY KEY (id)")
+    assert [store.topic(name).key for name in ("a", "b", "log")] == [("id",), ("the day", "id"), ("id",)]
+    spark.sql("INSERT INTO jjq.a (id) VALUES (1), (1)")
+    assert stored(store, "a") == [(1, 3)]
+    refused(spark, "CREATE TABLE jjq.c (id INT UNIQUE)")
+    refused(spark, "CREATE TABLE jjq.c (id INT, CHECK (id > 0))")
+    refused(spark, "CREATE TABLE jjq.c (id INT PRIMARY KEY, n INT) TBLPROPERTIES (key 'n')")
+    assert "c" not in store
+
+
+def test_reading_stream_stops_and_writing_stream_goes_on_with_upserts(spark, store, tmp_path):
+    def start(source, target):
+        stream = spark.readStream.table(source).writeStream
+        return stream.toTable(target, checkpointLocation=str(tmp_path / f"{source} {target}"))
+
+    source = store.create_topic("source", schema=store.topic("log").schema)
+    reader = start("jjq.log", "jjq.out")
+    writer = start("jjq.source", "jjq.log")
+    try:
+        await_rows(reader, store, 3)
+        writer.processAllAvailable()
+        spark.sql(ADD_KEY)
+        with pytest.raises(StreamingQueryException, match="InvalidArgument"):
+            reader.awaitTermination(60)
+        reader = start("jjq.changes.log", "jjq.copy")
+        reader.processAllAvailable()
+        reader.stop()
+        source.push({"id": 1, "name": "Anna"})
+        writer.processAllAvailable()
+    finally:
+        reader.stop()
+        writer.stop()
+    assert stored(store, "log") == [(1, "Anna"), BOB, CY]
+    assert stored(store, "out") == [ANN, BOB, CY]
+    assert rows(spark, "SELECT id, name FROM jjq.copy") == [ANN, BOB, CY]
+
+
+def test_repeated_costly_merges_advise_a_key_once(spark, store, jjq_warnings):
+    def merge(table, condition="t.id = s.id"):
+        source = "(SELECT 1L id, 0 site) s"
+        spark.sql(f"MERGE INTO jjq.{table} t USING {source} ON {condition} WHEN MATCHED THEN UPDATE SET name = 'x'")
+
+    large = pa.table({"id": range(10_000), "site": [0] * 10_000, "name": ["n" * 1000] * 10_000})
+    store.create_topic("big-table", schema=large.schema).push_table(large)
+    condition = "s.site = t.site AND t.id <=> s.id AND t.name != ''"
+    for _ in range(2):
+        merge("`big-table`", condition)
+    for _ in range(3):
+        merge("log")
+    assert jjq_warnings() == []
+    for _ in range(2):
+        merge("`big-table`", condition)
+    (warning,) = jjq_warnings()
+    spark.sql(re.search("ALTER TABLE .*", warning)[0])
+    assert store.topic("big-table").key == ("id", "site")
+
+
+@pytest.mark.parametrize("asked_by", ["option", "session"])
+def test_overwrite_that_merges_its_schema_keeps_the_other_columns(spark, store, request, asked_by):
+    def overwrite(query, name, **options):
+        spark.sql(query).write.mode("overwrite").options(**merging | options).saveAsTable(f"jjq.{name}")
+        return spark.table(f"jjq.{name}").dtypes, stored(store, name)
+
+    merging = {"mergeSchema": True} if asked_by == "option" else {}
+    if asked_by == "session":
+        spark.conf.set(AUTO_MERGE, True)
+        request.addfinalizer(lambda: spark.conf.unset(AUTO_MERGE))
+    columns = [("id", "bigint"), ("name", "string"), ("n", "int")]
+    name = "users" if asked_by == "option" else "log"
+    assert overwrite("SELECT 7 n, 2 ID", name) == (columns, [(2, None, 7)])
+    assert overwrite("SELECT 3 id", name) == (columns, [(3, None, None)])
+    assert overwrite("SELECT 3L id, 2L n", name)[0] == [*columns[:2], ("n", "bigint")]
+    assert overwrite("SELECT 3L id, 1.5D n", name)[1] == [(3, None, 1.5)]
+    assert overwrite("SELECT 4L id, 'x' n", name) == ([*columns[:2], ("n", "string")], [(4, None, "x")])
+    assert overwrite("SELECT 5L id", name, overwriteSchema=True) == (columns[:1], [(5,)])
+    assert store.topic("users").key == ("id",)
+
+
+@pytest.mark.skipif(SPARK < (4, 3), reason="mergeSchema needs Spark 4.3")
+def test_append_with_auto_merge_advises_an_option_that_works(spark, store, request):
+    frame = spark.sql("SELECT 4L id, 'Di' name, 7 n")
+    spark.conf.set(AUTO_MERGE, True)
+    request.addfinalizer(lambda: spark.conf.unset(AUTO_MERGE))
+    with pytest.raises(AnalysisException, match="mergeSchema") as refusal:
+        frame.writeTo("jjq.log").append()
+    assert refusal.value.getCondition() == "INSERT_COLUMN_ARITY_MISMATCH.TOO_MANY_DATA_COLUMNS"
+    frame.writeTo("jjq.log").option("mergeSchema", True).append()
+    assert stored(store, "log")[-1] == (4, "Di", 7)
+
+
+@pytest.mark.parametrize("option", ["ignoreDeletes", "ignoreChanges"])
+def test_older_delta_options_name_their_successor(spark, store, option):
+    with pytest.raises(Exception, match="skipChangeCommits"):
+        spark.readStream.format("jjq").options(**{"topic": "log", option: True}).load(str(store.path))

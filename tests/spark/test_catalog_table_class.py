@@ -1,0 +1,280 @@
+"""`pyspark_jjq.Table` on a real Spark. tests/compat/test_delta_lake.py also compares it with Delta Lake's class."""
+
+from datetime import date
+
+import pyarrow as pa
+import pytest
+from pyspark.errors import AnalysisException, ParseException
+from pyspark.sql import functions as f
+from pyspark.sql.types import ArrayType, IntegerType, StructField, StructType
+
+import jjq
+from pyspark_jjq import Table
+from pyspark_jjq.auto_merge import AUTO_MERGE
+from pyspark_jjq.write.transactions import APP_ID, VERSION
+from tests.support.spark_catalog import ANN, BOB, CY, rows, store, stored
+from tests.support.spark_warnings import jjq_warnings
+from tests.support.table_calls import history_of, merge_metrics
+
+__all__ = ["jjq_warnings", "store"]
+pytestmark = pytest.mark.spark
+either_table = pytest.mark.parametrize("name", ["users", "log"])
+
+
+@pytest.fixture
+def configure(spark):
+    """A function that changes a setting until the test ends."""
+    names = []
+
+    def set_value(name, value):
+        names.append(name)
+        spark.conf.set(name, value)
+
+    yield set_value
+    for name in names:
+        spark.conf.unset(name)
+
+
+def people(spark, text):
+    return spark.sql(f"SELECT bigint(id) id, name FROM VALUES {text} AS (id, name)")
+
+
+@either_table
+def test_merge_reports_and_stores_its_counts(spark, store, name):
+    table = Table.forName(spark, f"jjq.{name}")
+    source = people(spark, "(1, 'Anna'), (2, NULL), (4, 'Di'), (5, 'Ed')")
+    merge = table.alias("t").merge(source.alias("s"), "t.id = s.id")
+    assert merge.whenMatchedDelete("s.name IS NULL").execute().collect() == [(1, 0, 1, 0)]
+    upsert = merge.whenMatchedUpdate(set={"t.name": "s.name"}).whenNotMatchedInsertAll("s.id > 2")
+    counts = upsert.whenNotMatchedBySourceDelete(f.col("t.id") == 3).execute()
+    assert counts.collect()[0].asDict() == {
+        "num_affected_rows": 4,
+        "num_updated_rows": 1,
+        "num_deleted_rows": 1,
+        "num_inserted_rows": 2,
+    }
+    assert merge.whenMatchedDelete("false").execute().collect() == [(0, 0, 0, 0)]
+    spark.sql(
+        f"MERGE INTO jjq.{name} t USING (SELECT 6L id, 'Flo' name) s ON t.id = s.id WHEN NOT MATCHED THEN INSERT *"
+    )
+
+    assert stored(store, name) == [(1, "Anna"), (4, "Di"), (5, "Ed"), (6, "Flo")]
+    assert history_of(table) == [
+        ("MERGE", merge_metrics(1, 0, 0)),
+        ("MERGE", merge_metrics(2, 1, 1)),
+        ("MERGE", merge_metrics(0, 0, 1)),
+        ("WRITE", {"numOutputRows": "3"}),
+        ("CREATE TABLE", {}),
+    ]
+    listed = rows(
+        spark, f"SELECT version, operation, rows_added, rows_removed FROM jjq.`{name}$versions` WHERE version > 1"
+    )
+    keyed_versions = [(2, "merge", 1, None), (3, "merge", 4, None), (4, "merge", 1, None)]
+    assert listed == (
+        keyed_versions if name == "users" else [(2, "merge", 0, 1), (3, "merge", 3, 2), (4, "load", 1, 0)]
+    )
+
+
+@either_table
+def test_updates_and_deletes_take_text_and_columns(spark, store, name):
+    table = Table.forName(spark, f"jjq.{name}")
+    quoted = "O'Neil ${spark.app.name} \\"
+    table.update("id = 1 -- the first", {"name": "upper(name) -- louder"})
+    table.alias("a b").update(f.col("`a b`.id") >= 2, {"name": f.lit(quoted)})
+    assert stored(store, name) == [(1, "ANN"), (2, quoted), (3, quoted)]
+    table.delete((f.col("name") == quoted) & (f.col(f"jjq.{name}.id") == 2))
+    table.delete(f"id IN (SELECT max(id) FROM jjq.{name})")
+    with pytest.raises(ParseException):
+        table.update(set={"name": "'x'), id = (9"})
+    assert stored(store, name) == [(1, "ANN")]
+    table.delete()
+    deleted = ("DELETE", {"numDeletedRows": "1"})
+    updates = [("UPDATE", {"numUpdatedRows": count}) for count in "21"]
+    assert history_of(table, 5) == [deleted, deleted, deleted, *updates]
+    assert [version.operation for version in store.topic(name).versions(5)] == ["delete"] * 3 + ["update"] * 2
+
+
+def test_columns_of_the_table_frame_mean_the_target(spark, store):
+    table = Table.forName(spark, "jjq.users")
+    target = table.toDF()
+    source = spark.table("jjq.users").where("id > 1").withColumn("id", f.col("id") - 1)
+    names = {"name": f.concat(target.name, source.name)}
+    table.merge(source, target.id == source.id).whenMatchedUpdate(set=names).execute()
+    assert stored(store) == [(1, "AnnBob"), (2, "BobCy"), CY]
+    derived = target.where("id = 1")
+    with pytest.raises(jjq.InvalidArgument):  # Spark would compare the source with itself, and match every row
+        table.merge(derived, target.id == derived.id).whenMatchedDelete().execute()
+    assert len(stored(store)) == 3
+
+
+@pytest.mark.parametrize("is_ansi", [True, False])
+def test_assigned_text_is_cast_and_invalid_text_is_refused(spark, store, configure, is_ansi):
+    configure("spark.sql.ansi.enabled", is_ansi)
+    spark.sql("CREATE TABLE jjq.t (id INT, day DATE, box STRUCT<size: INT, note: STRING>)")
+    table = Table.forName(spark, "jjq.t")
+    source = spark.sql("SELECT '1' id, '2027-01-02' day, named_struct('note', 'a', 'size', 2) box")
+    table.merge(source.alias("s"), "t.id = s.id").whenNotMatchedInsertAll().execute()
+    table.update(set={"day": "'9999-12-31'", "box.size": "'7'"})
+    with pytest.raises(Exception, match="soon"):
+        table.update(set={"day": "'soon'"})
+    assert table.toDF().collect() == [(1, date(9999, 12, 31), (7, "a"))]
+
+
+def test_auto_merge_adds_only_the_assigned_columns(spark, store, configure):
+    table = Table.forName(spark, "jjq.users").alias("t")
+    source = spark.sql("SELECT 1L id, 'Anna' name, named_struct('a b', 1) box, 'U' op")
+    table.merge(source.alias("s"), "t.id = s.id").whenMatchedUpdateAll().execute()
+    assert table.toDF().columns == ["id", "name"]
+    configure(AUTO_MERGE, True)
+    table.merge(source.alias("s"), "t.id = s.id").whenMatchedUpdate(set={"box": "s.box"}).execute()
+    assert table.toDF().columns == ["id", "name", "box"]
+    wider = spark.sql("SELECT id, named_struct('a b', 2, 'c', array(id)) box FROM VALUES 2L, 4L AS (id)")
+    table.merge(wider.alias("s"), "t.id = s.id").whenMatchedUpdateAll().whenNotMatchedInsertAll().execute()
+    expected = [(1, "Anna", (1, None)), (*BOB, (2, [2])), (*CY, None), (4, None, (2, [4]))]
+    assert table.toDF().orderBy("id").collect() == expected
+
+
+def test_merge_in_foreach_batch_looks_keys_up_and_has_the_settings_of_its_table(spark, store, configure, tmp_path):
+    table = Table.forName(spark, "jjq.users").alias("t")
+
+    def merge(batch, batch_id):
+        configure(APP_ID, "doubling")
+        configure(VERSION, batch_id)
+        builder = table.merge(batch.alias("s"), "t.id = s.id")
+        counts.extend(builder.whenMatchedUpdate(set={"name": "concat(t.name, s.name)"}).execute().collect())
+
+    counts = []
+    stream = spark.readStream.table("jjq.log").writeStream.foreachBatch(merge).trigger(availableNow=True)
+    stream.start(checkpointLocation=str(tmp_path / "checkpoint")).awaitTermination()
+    for name in ("0", ".0.crc"):  # the batch is then repeated, as after a crash
+        (tmp_path / "checkpoint" / "commits" / name).unlink(missing_ok=True)
+    stream.start(checkpointLocation=str(tmp_path / "checkpoint")).awaitTermination()
+    assert stored(store) == [(1, "AnnAnn"), (2, "BobBob"), (3, "CyCy")]
+    assert counts == [(3, 3, 0, 0), (0, 0, 0, 0)]
+    executions = spark._jsparkSession.sharedState().statusStore().executionsList()
+    plans = [executions.apply(executions.size() - back).physicalPlanDescription() for back in range(1, 9)]
+    assert any("MergeRead: lookup" in plan or "MergeRead: filter" in plan for plan in plans)
+
+
+def test_history_names_each_kind_of_write_and_restores_undo_them(spark, store, tmp_path):
+    people(spark, "(1, 'Ann')").write.saveAsTable("jjq.t")
+    table = Table.forName(spark, "jjq.t")
+    stream = spark.readStream.table("jjq.log").writeStream.trigger(availableNow=True)
+    stream.toTable("jjq.t", checkpointLocation=str(tmp_path / "checkpoint")).awaitTermination()
+    spark.sql("INSERT OVERWRITE jjq.t VALUES (2, 'Bob')")
+    spark.sql("TRUNCATE TABLE jjq.t")
+    cached = table.toDF().cache()
+    assert cached.count() == 0
+    table.restoreToVersion(1)
+    assert cached.count() == 4
+    overwritten_at = table.history().where("version = 2").selectExpr("string(timestamp)").first()[0]
+    assert table.restoreToTimestamp(overwritten_at).first().num_of_files_after_restore == 1
+    assert stored(store, "t") == [BOB]
+    assert history_of(table) == [
+        ("RESTORE", {}),
+        ("RESTORE", {}),
+        ("TRUNCATE", {}),
+        ("WRITE", {"numOutputRows": "1"}),
+        ("STREAMING UPDATE", {"numOutputRows": "3"}),
+        ("CREATE TABLE AS SELECT", {"numOutputRows": "1"}),
+    ]
+    assert table.history(0).count() == 0
+
+
+def test_merge_without_stored_counts_has_no_metrics(spark, store):
+    users = store.topic("users")
+    with store.stage() as stage:
+        stage.write(users, users.table())
+        store.commit(stage.finish(), read_at=[jjq.ReadPoint.of(users)], change=("merge", None))
+    assert history_of(Table.forName(spark, "jjq.users"), 1) == [("MERGE", {})]
+
+
+def test_builder_keeps_names_and_text(spark, store):
+    text = "it's \\ ${spark.app.name}\n`x`"
+    box = StructType([StructField("a`b c", ArrayType(IntegerType()))])
+    builder = Table.create(spark).tableName("jjq.shop.`daily-orders`").comment(text).property("user.note", text)
+    builder.addColumn("id", "BIGINT", nullable=False, comment=text).addColumns([StructField("the box", box)])
+    table = builder.addColumn("day", "DATE").partitionedBy(["day"]).property("key", "id").execute()
+    detail = table.detail().first()
+    assert (detail.description, detail.properties["user.note"], detail.partitionColumns) == (text, text, ["day"])
+    assert (detail.name, detail.numFiles, detail.sizeInBytes) == ("jjq.shop.daily-orders", 0, 0)
+    assert table.toDF().schema["id"].metadata["comment"] == text
+    assert table.toDF().schema["the box"].dataType == box
+    assert store.topic("shop.daily-orders").key == ("id",)
+    with pytest.raises(AnalysisException, match="ALREADY_EXISTS"):
+        builder.execute()
+    assert Table.createIfNotExists(spark).tableName("jjq.users").execute().toDF().count() == 3
+    with pytest.raises(AnalysisException, match="NOT_FOUND"):
+        Table.replace(spark).tableName("jjq.missing").addColumn("n", "INT").execute()
+    assert Table.createOrReplace().tableName("jjq.log").addColumn("n", IntegerType()).execute().toDF().columns == ["n"]
+
+
+def test_names_resolve_as_in_spark(spark, store):
+    spark.sql("CREATE TABLE jjq.shop.orders (id INT)")
+    spark.sql("USE jjq.shop")
+    try:
+        table = Table.forName(spark, "orders")
+        assert [Table.isDeltaTable(spark, name) for name in ("shop.orders", "topics.USERS", "users")] == [
+            True,
+            True,
+            False,
+        ]
+    finally:
+        spark.sql("USE spark_catalog.default")
+    table.merge(spark.range(1).alias("s"), "shop.orders.id = s.id").whenNotMatchedInsertAll().execute()
+    assert stored(store, "shop.orders") == [(0,)]
+    assert not Table.isDeltaTable(spark, "orders")
+    for name in ("orders", "jjq.missing", "jjq.changes.users", "jjq.`users$feed`"):
+        with pytest.raises(AnalysisException):
+            Table.forName(spark, name)
+
+
+def test_optimize_merges_files_and_other_maintenance_warns_once(spark, store, jjq_warnings):
+    topic = store.create_topic("t", schema={"n": int}, compression=None)
+    for number in range(40):
+        topic.push_table(pa.table({"n": [number]}), writer_id="job", batch_id=number)
+    table = Table.forName(spark, "jjq.t")
+    metrics = table.optimize().where("n > 1").executeCompaction().first().metrics
+    assert table.detail().first().numFiles == 40 + metrics.numFilesAdded - metrics.numFilesRemoved < 40
+    assert table.vacuum().collect() == []
+    assert jjq_warnings() == []
+    for _ in range(2):
+        table.optimize().executeZOrderBy("n")
+        table.vacuum(168)
+    assert len(jjq_warnings()) == 2
+    assert stored(store, "t") == [(number,) for number in range(40)]
+
+
+def test_unsupported_calls_and_bad_arguments_change_nothing(spark, store):
+    table = Table.forName(spark, "jjq.users")
+    merge = table.merge(spark.range(1), "true")
+    for call in (
+        lambda: Table.forPath(spark, "/data/users"),
+        lambda: Table.isDeltaTable(spark, "/data/users"),
+        lambda: Table.forName(spark, "delta.`/data/users`"),
+        lambda: Table.forName(spark, "users; DROP TABLE log"),
+        lambda: Table.convertToDelta(spark, "parquet.users"),
+        lambda: table.clone("copy"),
+        lambda: table.generate("symlink_format_manifest"),
+        lambda: table.upgradeTableProtocol(1, 3),
+        lambda: Table.create(spark).location("/data"),
+        lambda: Table.create(spark).clusterBy("id"),
+        lambda: Table.create(spark).addColumn("day", "DATE", generatedAlwaysAs="date(time)"),
+        lambda: Table.create(spark).addColumn("id", "INT").execute(),
+        lambda: table.delete(False),
+        lambda: table.update({"name": "'x'"}),
+        lambda: table.update(set={"name": 1}),
+        lambda: table.update(set={"name = 'x', id": "1"}),
+        lambda: table.merge([(1, "Ann")], "true"),
+        lambda: table.merge(spark.range(1), None),
+        merge.execute,
+        merge.whenMatchedUpdate,
+        merge.whenMatchedDelete().whenMatchedUpdateAll,
+        lambda: table.history(-1),
+        lambda: table.restoreToVersion("1"),
+        lambda: table.restoreToTimestamp("noon"),
+        lambda: table.vacuum("7"),
+    ):
+        with pytest.raises(jjq.InvalidArgument):
+            call()
+    assert stored(store) == [ANN, BOB, CY]

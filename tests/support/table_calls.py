@@ -1,0 +1,61 @@
+"""Each call of `pyspark_jjq.Table` once, for every Spark version and for Spark Connect."""
+
+import pytest
+from pyspark.errors import AnalysisException
+from pyspark.sql import functions as f
+
+from pyspark_jjq import Table
+from pyspark_jjq.auto_merge import AUTO_MERGE
+
+
+def rows_of(table):
+    return sorted(tuple(map(str, row)) for row in table.toDF().collect())
+
+
+def history_of(table, limit=None):
+    return [(row.operation, row.operationMetrics) for row in table.history(limit).collect()]
+
+
+def merge_metrics(inserted, updated, deleted):
+    counts = {"Inserted": inserted, "Updated": updated, "Deleted": deleted}
+    metrics = {f"numTargetRows{name}": str(count) for name, count in counts.items()}
+    return metrics | {"numOutputRows": str(inserted + updated)}
+
+
+def use_every_call(spark):
+    """The session needs an empty catalog `jjq`."""
+    assert not Table.isDeltaTable(spark, "jjq.stock")
+    builder = Table.createIfNotExists(spark).tableName("jjq.stock").comment("it's ${x}")
+    table = builder.addColumn("id", "INT").addColumn("day", "DATE").execute()
+    spark.sql("INSERT INTO jjq.stock VALUES (1, DATE '2027-01-01'), (2, DATE '2027-01-02'), (3, NULL)")
+    spark.sql("ALTER TABLE jjq.stock SET TBLPROPERTIES (key 'id')")
+
+    source = spark.sql("VALUES (1, '2027-02-01', 'a'), (2, NULL, 'b'), (4, '2027-02-04', 'c') AS (id, day, note)")
+    merge = table.alias("t").merge(source.alias("s"), "t.id = s.id").whenMatchedDelete(f.col("s.day").isNull())
+    counts = merge.whenMatchedUpdateAll().whenNotMatchedInsertAll().withSchemaEvolution().execute()
+    assert counts.collect() == [(3, 1, 1, 1)]
+    assert rows_of(table) == [("1", "2027-02-01", "a"), ("3", "None", "None"), ("4", "2027-02-04", "c")]
+
+    frame = table.toDF()
+    table.update(frame.id == 3, {"day": f.lit("9999-12-31"), "note": f.concat(frame["id"].cast("string"), f.lit("!"))})
+    table.delete("note = 'a'")
+    assert rows_of(table) == [("3", "9999-12-31", "3!"), ("4", "2027-02-04", "c")]
+    assert history_of(table, 3) == [
+        ("DELETE", {"numDeletedRows": "1"}),
+        ("UPDATE", {"numUpdatedRows": "1"}),
+        ("MERGE", merge_metrics(1, 1, 1)),
+    ]
+
+    version = table.history(3).collect()[-1].version
+    table.restoreToVersion(version).collect()
+    assert table.history(1).collect()[0].version == version + 3  # the restore has run once
+    assert len(rows_of(table)) == 3
+    assert table.detail().collect()[0].description == "it's ${x}"
+    assert table.optimize().executeCompaction().count() == 1
+
+    spark.conf.set(AUTO_MERGE, True)
+    try:
+        with pytest.raises(AnalysisException, match="mergeSchema"):
+            source.withColumn("extra", f.lit(1)).write.mode("append").saveAsTable("jjq.stock")
+    finally:
+        spark.conf.unset(AUTO_MERGE)

@@ -5,6 +5,7 @@ import os
 import re
 import subprocess
 import sys
+from collections import Counter
 
 import pytest
 
@@ -50,10 +51,11 @@ def check_counts(step):
         assert step["jjq"] == step["before"], step
         return
     assert (ours["columns"], ours["operation"]) == (theirs["columns"], theirs["operation"]), step
-    # Delta Lake's output of a merge includes the rows that it only copied.
-    names = ours["metrics"].keys() - ({"numOutputRows"} if ours["operation"] == "MERGE" else set())
-    assert names or ours["operation"] == "RESTORE", step
-    assert {name: ours["metrics"][name] for name in names} == {name: theirs["metrics"][name] for name in names}, step
+    assert ours["metrics"] or ours["operation"] == "RESTORE", step
+    # Delta Lake's output includes the rows that it only copied, and a write that changes nothing has no counts.
+    delta_counts = Counter({name: int(count) for name, count in theirs["metrics"].items() if "Rows" in name})
+    delta_counts["numOutputRows"] -= delta_counts["numCopiedRows"] + delta_counts["numTargetRowsCopied"]
+    assert ours["metrics"] == {name: str(delta_counts[name]) for name in ours["metrics"]}, step
 
 
 @pytest.mark.parametrize("half", [0, 1])
@@ -75,6 +77,11 @@ def test_random_statements(request, tmp_path, layout, half):
             ), step
             collides = is_keyed and has_duplicates(step["delta"])
             assert "delta" in step["errors"] or collides or step["kind"] in REFUSALS[layout], step
+        elif (layout, step["kind"]) == (
+            "partitioned",
+            "save merging columns",
+        ):  # Delta Lake misses its partition column
+            assert step["jjq"]["columns"] == [*step["before"]["columns"], ["extra", "int"]], step
         elif step["jjq"] != step["delta"] or step["errors"]:
             assert difference(step, is_keyed) in documented(), step
         else:

@@ -254,6 +254,13 @@ def first_load(w: Writer) -> None:
     overwrite(w, Kind.EDIT)
 
 
+@operation(OWNER, 0, [TYPED])
+def add_key(w: Writer) -> None:
+    """Only overlaps run it, because later operations would expect the topic's old shape."""
+    with w.write(Kind.REPLACE):
+        w.store.alter_topic(TOPIC, key="id")
+
+
 @operation(OWNER, may_race=SHAPES)
 def swap(w: Writer) -> None:
     rows = w.new_rows(4)

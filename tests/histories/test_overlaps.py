@@ -47,6 +47,18 @@ def test_a_delete_that_loses_its_records_or_draft_reports_a_conflict(sites, monk
     assert other.calls[-1].error == "commit_conflict"
 
 
+@pytest.mark.parametrize("step", ["draft_topic", "swap_topic"])
+@pytest.mark.parametrize("racer", ["maintain", "push_many", "delete_day", "redact", "trim", "empty"])
+def test_an_added_key_keeps_the_rules_beside_another_writer(sites, step, racer):
+    with two_writers(sites("directory", shape=TYPED, partitions=1)) as (owner, other):
+        with Interruption(step, lambda: owner.run_now(racer)) as interruption:
+            other.run_now("add_key")
+        assert interruption.has_run, interruption.steps
+        has_key = bool(owner.topic().key)
+    assert has_key == (other.calls[-1].error is None)
+    assert has_key or racer != "maintain"
+
+
 RACES = [
     *((TYPED, "load_day", racer) for racer in ("erase_replaced", "add_partition", "redact", "empty", "overwrite")),
     (TYPED, "load_day", "load_day load_day"),

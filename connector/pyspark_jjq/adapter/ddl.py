@@ -143,8 +143,9 @@ def prepare(request: CatalogRequest) -> dict[str, Any]:
     old_topic = topic_of(request)
     check_no_view(request, old_topic)
     mode = "replace" if request.get("replace") else "create"
-    command = {"creates": f"{mode} as select"}
     options = {name.lower(): value.strip().lower() for name, value in request["options"].items()}
+    replaces_rows = mode == "replace" and old_topic is not None and "replacewhere" in options
+    command = {"creates": "overwrite" if replaces_rows else f"{mode} as select"}
     session_mode = request.get("session", {}).get(SESSION_MODE) if request.get("loaded") else None
     dynamic = is_dynamic(options.get("partitionoverwritemode", session_mode))
     partitioning = partitioning_in(arguments.get("properties", {}))

@@ -79,7 +79,7 @@ from jjq.plans.copies import RecordScan
 from jjq.plans.corrections import Correction
 from jjq.plans.edits import EditRecords
 from jjq.plans.first_loads import FirstLoad
-from jjq.plans.key_advice import key_statement
+from jjq.plans.key_advice import key_statement, topic_key_statement
 from jjq.plans.local_periods import find_erased_period
 from jjq.plans.losses import check_losses, warn_of_unknown_read
 from jjq.plans.overwrites import Overwrite, plan_overwrite
@@ -319,6 +319,7 @@ __all__ = [
     "table_names",
     "tail",
     "to_us",
+    "topic_key_statement",
     "topic_to_read_at",
     "topics_in",
     "translate",

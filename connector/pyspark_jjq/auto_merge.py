@@ -12,6 +12,8 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
+from pyspark_jjq.errors import rewrite_spark_error
+
 AUTO_MERGE = "spark.databricks.delta.schema.autoMerge.enabled"
 
 _NEW_COLUMN_ERRORS = (
@@ -55,13 +57,7 @@ def _with_advice(method: Callable[..., Any]) -> Callable[..., Any]:
         except AnalysisException as error:
             with contextlib.suppress(Exception):  # the advice must never hide the error
                 if error.getCondition() in _NEW_COLUMN_ERRORS and is_enabled(self._spark.conf.get(AUTO_MERGE, None)):
-                    _add_advice(error)
+                    rewrite_spark_error(error, lambda text: f"{text}\n{_ADVICE}")
             raise
 
     return write
-
-
-def _add_advice(error: Any) -> None:
-    """Extend an error's text, and keep its class and condition. Classic Spark has the text in `_desc`."""
-    attribute = "_desc" if hasattr(error, "_desc") else "_message"
-    setattr(error, attribute, f"{getattr(error, attribute)}\n{_ADVICE}")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import traceback
+from collections.abc import Callable
 from contextlib import ContextDecorator
 from types import TracebackType
 
@@ -26,6 +27,12 @@ def describe_error(error: BaseException) -> str:
     """The error's class and message. A traceback follows if it is not one of jjq's errors."""
     details = [] if _reword(error) else traceback.format_exception(error)
     return "".join([*traceback.format_exception_only(error), *details])
+
+
+def rewrite_spark_error(error: Exception, rewrite: Callable[[str], str]) -> None:
+    """Change the text of an AnalysisException, and keep its class and condition."""
+    attribute = "_desc" if hasattr(error, "_desc") else "_message"  # of classic Spark and of Spark Connect
+    setattr(error, attribute, rewrite(getattr(error, attribute)))
 
 
 def _reword(error: BaseException) -> bool:

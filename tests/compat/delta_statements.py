@@ -50,6 +50,11 @@ def calls(spark, new, test, limit):
         table.delete("id >= 0")
         table.restoreToVersion(version)
 
+    def merge_other_fields(table):
+        upsert(table, f"SELECT id, n, named_struct('a', n, 'b', id) box FROM ({new})").withSchemaEvolution().execute()
+        other_fields = f"SELECT id + 1 id, n, if(n > 1, named_struct('a', string(id), 'c', n), NULL) box FROM ({new})"
+        return upsert(table, other_fields).withSchemaEvolution().execute()
+
     as_text = f"SELECT id, string(n) n FROM ({new})"
     with_extra = f"SELECT id, 1 extra FROM ({new})"
     return {
@@ -63,6 +68,7 @@ def calls(spark, new, test, limit):
         ),
         "merge call with evolution": (lambda table: upsert(table, with_extra).withSchemaEvolution().execute(), {}),
         "merge call with auto merge": (lambda table: upsert(table, with_extra).execute(), {AUTO_MERGE: "true"}),
+        "merge call with other fields": (merge_other_fields, {}),
         "update call": (lambda table: table.update(test, {"n": f"'{limit}'"}), {}),
         "update call with columns": (lambda table: table.update(f.expr(test), {"n": f.col("n") * 2}), {}),
         "delete call": (lambda table: table.delete(test), {}),

@@ -151,8 +151,29 @@ def test_other_record_keys_and_a_retention_are_warned_of(store, caplog):
     store.alter_topic("other", key="id")
     assert len(caplog.records) == 1
     store.create_topic("expiring", schema=STOCK.schema, retention="7 days")
-    store.alter_topic("expiring", key="id")
+    store.alter_topic("expiring", key="id", retention="7 days")
     assert any("again" in record.getMessage() for record in caplog.records[1:])
+
+
+@pytest.mark.parametrize(
+    ("name", "limit"), [("retention", "7 days"), ("retention_bytes", "1GB"), ("retention_segments", 3)]
+)
+def test_retention_refuses_a_key_until_the_call_removes_it(store, name, limit):
+    store.create_topic("t", schema=STOCK.schema, **{name: limit}).push_table(STOCK)
+    before = state(store)
+    with pytest.raises(jjq.InvalidArgument):
+        store.alter_topic("t", key="id")
+    assert state(store) == before
+    assert store.alter_topic("t", key="id", **{name: None}).get(71) == {"id": 71, "units": 7}
+
+
+def test_restore_of_a_version_without_the_key_warns(store, caplog):
+    topic = store.create_topic("t", schema=STOCK.schema)
+    topic.push_table(STOCK)
+    version = topic.versions(1)[0].version
+    store.alter_topic("t", key="id")
+    assert not store.restore_topic("t", version=version).key
+    assert [record.levelname for record in caplog.records] == ["WARNING"]
 
 
 @pytest.mark.parametrize(

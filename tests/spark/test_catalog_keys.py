@@ -90,6 +90,17 @@ def test_repeated_costly_merges_advise_a_key_once(spark, store, jjq_warnings):
     assert store.topic("big-table").key == ("id", "site")
 
 
+def test_advice_about_properties_and_retention_adds_the_key(spark, store, jjq_warnings):
+    properties = "delta.enableChangeDataFeed true, retention '7 days'"
+    spark.sql(f"CREATE TABLE jjq.shop.t TBLPROPERTIES ({properties}) AS SELECT 1 id, 2 n")
+    spark.sql("UPDATE jjq.shop.t SET n = 3")
+    (warning,) = jjq_warnings()
+    statement = re.search("ALTER TABLE .*", warning)[0].replace("CATALOG", "jjq").replace("COLUMN", "id")
+    refused(spark, statement, "retention 'none'")
+    spark.sql(statement.replace(")", ", retention 'none')"))
+    assert store.topic("shop.t").get(1) == {"id": 1, "n": 3}
+
+
 @pytest.mark.parametrize("asked_by", ["option", "session"])
 def test_overwrite_that_merges_its_schema_keeps_the_other_columns(spark, store, request, asked_by):
     def overwrite(query, name, **options):

@@ -104,7 +104,10 @@ def test_columns_of_the_table_frame_mean_the_target(spark, store):
     derived = target.where("id = 1")
     with pytest.raises(jjq.InvalidArgument):  # Spark would compare the source with itself, and match every row
         table.merge(derived, target.id == derived.id).whenMatchedDelete().execute()
-    assert len(stored(store)) == 3
+    other_read = spark.table("jjq.users")
+    merge = table.alias("t").merge(other_read.where("id = 1"), f.col("t.id") == other_read.id + 2)
+    merge.whenMatchedUpdate(set={"name": other_read.name}).execute()
+    assert stored(store) == [(1, "AnnBob"), (2, "BobCy"), (3, "AnnBob")]
 
 
 @pytest.mark.parametrize("is_ansi", [True, False])
@@ -118,6 +121,52 @@ def test_assigned_text_is_cast_and_invalid_text_is_refused(spark, store, configu
     with pytest.raises(Exception, match="soon"):
         table.update(set={"day": "'soon'"})
     assert table.toDF().collect() == [(1, date(9999, 12, 31), (7, "a"))]
+
+
+def test_nested_text_is_cast_and_evolution_fills_missing_fields(spark, store):
+    spark.sql("CREATE TABLE jjq.t (id INT, box STRUCT<day: DATE, b: INT>, `a-b` ARRAY<MAP<STRING, INT>>)")
+    table = Table.forName(spark, "jjq.t").alias("t")
+
+    def upsert(rows):
+        source = spark.sql(f"VALUES {rows} AS (id, box, `a-b`)").alias("s")
+        return table.merge(source, "t.id = s.id").whenMatchedUpdateAll().whenNotMatchedInsertAll()
+
+    upsert("(1, named_struct('b', 2, 'day', '2027-01-02'), array(map('k', '3'))), (2, NULL, NULL)").execute()
+    assert table.toDF().orderBy("id").collect() == [(1, (date(2027, 1, 2), 2), [{"k": 3}]), (2, None, None)]
+    other_fields = "(1, named_struct('c', 7), NULL), (2, NULL, NULL), (3, named_struct('c', 8), NULL)"
+    upsert(other_fields).withSchemaEvolution().execute()
+    table.update("id = 2", {"a-b": "array(map('k', '4'))"})
+    expected = [(1, (date(2027, 1, 2), 2, 7), None), (2, None, [{"k": 4}]), (3, (None, None, 8), None)]
+    assert table.toDF().orderBy("id").collect() == expected
+
+
+def test_refused_evolution_adds_no_column(spark, store):
+    table = Table.forName(spark, "jjq.users").alias("t")
+    merge = table.merge(spark.sql("SELECT 1L id, 7 n, NULL untyped").alias("s"), "t.id = s.id").withSchemaEvolution()
+    with pytest.raises(AnalysisException, match="AMBIGUOUS_REFERENCE"):
+        merge.whenMatchedUpdate(set={"n": "n"}).execute()
+    with pytest.raises(jjq.InvalidArgument):
+        merge.whenMatchedUpdateAll().execute()
+    assert table.toDF().columns == ["id", "name"]
+
+
+def test_limits_of_spark_get_advice_that_works(spark, store):
+    table = Table.forName(spark, "jjq.users").alias("t")
+
+    def upsert(source, name):
+        merge = table.merge(source.alias("s"), "t.id = s.id").whenMatchedDelete()
+        merge.whenNotMatchedInsert(values={"id": "s.id", "name": name}).execute()
+
+    with pytest.raises(AnalysisException, match="withColumn") as refusal:
+        upsert(spark.range(9, 10), "uuid()")
+    assert "$merge$" not in str(refusal.value)
+    upsert(spark.range(9, 10).withColumn("new_id", f.expr("uuid()")), "s.new_id")
+    assert len(store.topic("users").get(9)["name"]) == 36
+    condition = "id IN (SELECT max(id) FROM jjq.log)"
+    with pytest.raises(AnalysisException, match="SQL text"):
+        table.update(condition, {"name": f.lit("x")})
+    table.update(condition, {"name": "'x'"})
+    assert store.topic("users").get(3)["name"] == "x"
 
 
 def test_auto_merge_adds_only_the_assigned_columns(spark, store, configure):
@@ -264,7 +313,8 @@ def test_unsupported_calls_and_bad_arguments_change_nothing(spark, store):
         lambda: table.delete(False),
         lambda: table.update({"name": "'x'"}),
         lambda: table.update(set={"name": 1}),
-        lambda: table.update(set={"name = 'x', id": "1"}),
+        lambda: table.update(set={"`name": "1"}),
+        lambda: table.update(set={"name": "'a'", "`name`": "'b'"}),
         lambda: table.merge([(1, "Ann")], "true"),
         lambda: table.merge(spark.range(1), None),
         merge.execute,

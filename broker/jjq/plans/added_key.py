@@ -9,13 +9,14 @@ from typing import Any
 
 import pyarrow as pa
 
+from jjq.access.read_point import ReadPoint
 from jjq.api.topic import Topic
 from jjq.base.checks import short_repr
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED, KeyFormat
 from jjq.columns.schema import match_names
 from jjq.config import TopicConfig
-from jjq.errors import InvalidArgument
+from jjq.errors import CommitConflict, Hint, InvalidArgument, TopicInUse
 from jjq.history.versions import Change, WriteDetails
 from jjq.model import StagedFile
 from jjq.plans.copies import RecordScan, stage_records
@@ -41,6 +42,40 @@ def add_key(store: WriteStore, topic: Topic, partitions: int | None, settings: M
     written meanwhile. The topic is then unchanged.
     """
     topic, point = current_topic_and_point(topic)
+    _check_retention(topic, settings)
+    try:
+        _replace_with_keyed_copy(store, topic, point, partitions, settings)
+    except TopicInUse as error:
+        users = ", ".join(error.details.get("users", ()))
+        message = f"topic {topic.name!r} cannot get a key while it is used by {users}, because a copy replaces it"
+        raise TopicInUse(f"{message}; delete those first, which loses their positions", **error.details) from None
+    except CommitConflict as error:
+        details = error.details | {"hint": Hint("stop its writers, and add the key again")}
+        raise CommitConflict(f"topic {topic.name!r} changed during its copy, so it got no key", **details) from None
+
+
+def _check_retention(topic: Topic, settings: Mapping[str, Any]) -> None:
+    """Refuse to keep a retention limit without being asked to, because it would break the keyed table's reads."""
+    config = topic.config
+    limits = {
+        "retention": config.retention_us,
+        "retention_bytes": config.retention_bytes,
+        "retention_segments": config.retention_segments,
+    }
+    for name, limit in limits.items():
+        if limit and name not in settings:
+            flag = name.replace("_", "-")
+            raise InvalidArgument(
+                f"topic {topic.name!r} has the setting {name}, which would delete a keyed table's current rows and then "
+                "fail its reads. Nothing was changed",
+                topic=topic.name,
+                hint=Hint(f"also pass {name}=None", cli=f"add --{flag} none", spark=f"also set {name} 'none'"),
+            )
+
+
+def _replace_with_keyed_copy(
+    store: WriteStore, topic: Topic, point: ReadPoint, partitions: int | None, settings: Mapping[str, Any]
+) -> None:
     name = topic.name
     plan = Swap.begin(store, name, "overwrite", point, partitions=partitions, **settings)
     files = list[StagedFile]()
@@ -73,7 +108,7 @@ class _KeyCheck:
         if (key := find_repeated_key(self._read_keys())) is not None:
             raise self._refusal(
                 f"several of its rows have {self._describe_key(key)}",
-                "remove or change the repeated rows, or choose columns that identify a row",
+                "choose columns that identify a row, or remove the repeated rows if they are mistakes",
             )
 
     def _read_keys(self) -> Iterator[pa.Array]:

@@ -27,11 +27,15 @@ _log = logging.getLogger("jjq.topic")
 _warned_of_merges: set[str] = set()  # table IDs
 
 
-def key_statement(table: str, columns: Sequence[str] = ("COLUMN",)) -> str:
-    """Return the Spark SQL statement that adds a key. `table` is a topic's name, or a table's name in SQL."""
+def key_statement(sql_name: str, columns: Sequence[str] = ("COLUMN",)) -> str:
+    """Return the Spark SQL statement that adds a key to a table."""
     names = ",".join(columns).replace("\\", "\\\\").replace("'", "\\'")
-    quoted_table = f"`{table}`" if "`" not in table and not all(map(str.isidentifier, table.split("."))) else table
-    return f"ALTER TABLE {quoted_table} SET TBLPROPERTIES (key '{names}')"
+    return f"ALTER TABLE {sql_name} SET TBLPROPERTIES (key '{names}')"
+
+
+def topic_key_statement(topic_name: str) -> str:
+    """Return that statement for a topic whose catalog and key columns are unknown."""
+    return key_statement(f"CATALOG.{topic_name}" if topic_name.isidentifier() else f"CATALOG.`{topic_name}`")
 
 
 @dataclass
@@ -64,7 +68,8 @@ def warn_if_merges_need_key(store: WriteStore, name: str, cost: RewriteCost, sta
             _warned_of_merges.add(topic.row.table_id)
             _log.warning(
                 "table %r has no key, so this MERGE rewrote %s rows to change %s, and each MERGE leaves an old copy "
-                "on disk. With a key, it writes only the changed rows. If the columns of ON identify a row, run %s",
+                "on disk. With a key, it writes only the changed rows. A table that keeps several rows for an ID needs "
+                "a further key column, such as their start date. Otherwise run %s",
                 name,
                 f"{cost.rewritten_rows:,}",
                 f"{cost.changed_rows:,}",
@@ -90,5 +95,5 @@ def _warn_of_properties(table_id: str, name: str, properties: str) -> None:
         "last few versions stay readable. To keep both, run %s",
         name,
         properties,
-        key_statement(name),
+        topic_key_statement(name),
     )

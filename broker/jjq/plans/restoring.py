@@ -117,6 +117,10 @@ class Restore:
                 return (
                     f"{subject} that its oldest records were removed, so reads no longer report that keys are missing"
                 )
+        if self._operation == "restore" and self._topic.key and not source.key:
+            return (
+                f"{subject} its key, which that version did not have, so an insert is no longer an upsert; add it again"
+            )
         return ""
 
     def run(self, progress: Progress = no_progress) -> None:

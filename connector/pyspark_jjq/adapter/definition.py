@@ -124,7 +124,9 @@ def _convert_column(field: StructField, key: Collection[str]) -> StructField:
     if field.name.startswith(_AUTO_CDC):
         return StructType([field]).toNullable()[0]
     if _forbids_nulls(field.dataType) or not (field.nullable or field.name.lower() in key):
-        raise InvalidArgument(f"column {field.name!r} has NOT NULL, which a topic enforces only for its key; remove it")
+        raise InvalidArgument(
+            f"column {field.name!r} has NOT NULL, which a topic enforces only for its key; make it nullable"
+        )
     if isinstance(field.dataType, CharType | VarcharType):  # Spark enforces the length that this metadata declares
         length_metadata = {LENGTH_KEY: field.dataType.simpleString()}
         return StructField(field.name, StringType(), metadata=field.metadata | length_metadata)

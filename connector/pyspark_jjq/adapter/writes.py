@@ -18,6 +18,7 @@ from jjq.integration import (
     check_may_change,
     key_statement,
     last_redacted,
+    topic_key_statement,
     warn_of_unknown_read,
 )
 from pyspark_jjq.adapter import rewrites
@@ -245,7 +246,7 @@ def check_update_mode(target: Destination) -> None:
     if not target.key and target.target_schema is not None:
         raise InvalidArgument(
             f"update mode needs a key to replace the earlier results, but table {target.options.topic!r} has none; "
-            f"make the grouping columns its key with {key_statement(str(target.options.topic))}"
+            f"make the grouping columns its key with {topic_key_statement(str(target.options.topic))}"
         )
 
 

@@ -10,7 +10,7 @@ from typing import Any
 import pyarrow as pa
 
 from jjq import InvalidArgument, Topic
-from jjq.integration import DELETED, key_statement
+from jjq.integration import DELETED, topic_key_statement
 from pyspark_jjq.options.parse import BROKER_OPTIONS, parse_source
 from pyspark_jjq.options.values import suggest_name
 from pyspark_jjq.stores import DriverPath, open_store
@@ -74,7 +74,7 @@ class TableDefinition:
         if not topic.key or topic.schema is None:
             raise InvalidArgument(
                 f"lookup needs a keyed topic, but {topic.name!r} has no key columns; use Spark's join, or give it "
-                f"a key with {key_statement(topic.name)} or `jjq topic alter --key`",
+                f"a key with {topic_key_statement(topic.name)} or `jjq topic alter --key`",
                 topic=topic.name,
             )
         schema = pa.schema([column for column in topic.schema if column.name != DELETED])

@@ -332,7 +332,8 @@ class RowFormat:
             raise InvalidArgument(
                 f"topic {topic.name!r} has none of the columns that this query reads ({', '.join(map(repr, columns))}); exclude it from the subscription"
             )
-        self._check_deletes(topic, "if the read gives no schema, define the query again, because the key is new to it")
+        advice = "if the topic has just been given its key, start a new query with a new checkpoint and an empty target"
+        self._check_deletes(topic, advice)
         self.check_types(topic)
         stored_names = self.stored_names(topic)
         for field in topic_schema(self.schema):

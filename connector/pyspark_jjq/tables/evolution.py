@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from pyspark.sql.types import ArrayType, DataType, MapType, StructField, StructType
+from pyspark.sql.types import ArrayType, DataType, MapType, NullType, StructField, StructType
 
+from jjq import InvalidArgument
 from pyspark_jjq.tables.assignments import find_field
 from pyspark_jjq.tables.sql_text import column_sql
 
@@ -28,6 +29,11 @@ def _missing_at(table: StructType, source: StructType, path: Sequence[str]) -> I
 
 def _missing_in(table_field: StructField | None, source_field: StructField, parents: Sequence[str]) -> Iterator[str]:
     if table_field is None:
+        if isinstance(source_field.dataType, NullType):
+            raise InvalidArgument(
+                f"the source's column {source_field.name!r} has no type, so it cannot be added to the table; cast it, "
+                'as in lit(None).cast("string")'
+            )
         yield column_sql(source_field, parents)
     else:
         yield from _missing_within(table_field.dataType, source_field.dataType, [*parents, table_field.name])

@@ -7,6 +7,8 @@ therefore replaced by the column's qualified name. Classic Spark and Spark Conne
 from __future__ import annotations
 
 import copy
+import re
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
@@ -17,23 +19,30 @@ from pyspark_jjq.registration import is_remote
 from pyspark_jjq.tables.sql_text import parse_name, quote_name
 
 _FRAME_ID = "__dataset_id"  # the metadata in which classic Spark records the DataFrame that a Column came from
+_COLUMN_ID = re.compile(r"#(\d+)L?$", re.MULTILINE)  # it ends a column's text, as in id#12L
+_KEPT_FRAMES = 1000
 
 
 class ReturnedFrames:
-    """Remembers the DataFrames that a table and its aliases have returned."""
+    """Remembers the last DataFrames that a table and its aliases have returned."""
 
     def __init__(self) -> None:
-        self._qualifiers: set[str] = set()  # the table's name and aliases, in lower case
-        self._plan_ids: set[int] = set()  # on Spark Connect
+        # For each DataFrame, the IDs of its columns, or on Spark Connect that of its plan.
+        self._frame_ids: deque[set[int]] = deque(maxlen=_KEPT_FRAMES)
 
-    def add(self, frame: DataFrame, qualifier: str) -> None:
-        self._qualifiers.add(qualifier.lower())
+    def add(self, frame: DataFrame) -> None:
         if is_remote(frame.sparkSession):
-            self._plan_ids.add(_plan_of(frame)._plan_id)
+            self._frame_ids.append({_plan_of(frame)._plan_id})
+        else:
+            columns = frame._jdf.queryExecution().analyzed().output().mkString("\n")  # one call, however wide
+            self._frame_ids.append({int(number) for number in _COLUMN_ID.findall(columns)})
+
+    def _has_id(self, number: int | None) -> bool:
+        return any(number in ids for ids in tuple(self._frame_ids))
 
     def rebind(self, column: Column, source: DataFrame, qualifier: Sequence[str]) -> Column:
         """Return the column with its references to those DataFrames replaced by names that begin with `qualifier`."""
-        if not self._qualifiers:
+        if not self._frame_ids:
             return column
         if is_remote(source.sparkSession):
             return self._rebind_remote(column, source, qualifier)
@@ -45,7 +54,7 @@ class ReturnedFrames:
         source_columns = source._jdf.queryExecution().analyzed().outputSet()
 
         def is_of_target(attribute: Any) -> bool:
-            if attribute.qualifier().isEmpty() or attribute.qualifier().last().lower() not in self._qualifiers:
+            if not self._has_id(attribute.exprId().id()):
                 return False
             if not source_columns.contains(attribute):
                 return True
@@ -75,7 +84,7 @@ class ReturnedFrames:
         source_plan_ids = set(_plan_ids(source_plan))
 
         def rewrite(reference: Any) -> Any:
-            if reference._plan_id not in self._plan_ids or reference._plan_id == source_plan._plan_id:
+            if not self._has_id(reference._plan_id) or reference._plan_id == source_plan._plan_id:
                 return reference
             name = reference._unparsed_identifier
             if reference._plan_id in source_plan_ids:

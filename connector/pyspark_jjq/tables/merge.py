@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 import uuid
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -10,11 +11,12 @@ from typing import Any, Literal
 
 from pyspark.errors import AnalysisException
 from pyspark.sql import Column, DataFrame
-from pyspark.sql.types import StructType
+from pyspark.sql import functions as sf
 
 from jjq import InvalidArgument
 from pyspark_jjq.adapter.aliases import AliasedTarget
 from pyspark_jjq.auto_merge import AUTO_MERGE, is_enabled
+from pyspark_jjq.errors import rewrite_spark_error
 from pyspark_jjq.registration import is_remote
 from pyspark_jjq.tables import results
 from pyspark_jjq.tables.assignments import (
@@ -23,11 +25,10 @@ from pyspark_jjq.tables.assignments import (
     check_assignments,
     check_condition,
     find_field,
-    needs_cast,
     target_path,
     to_column,
-    with_casts,
 )
+from pyspark_jjq.tables.conversions import Converter
 from pyspark_jjq.tables.evolution import missing_columns
 from pyspark_jjq.tables.sql_text import quote_name
 from pyspark_jjq.tables.target import Target
@@ -37,6 +38,18 @@ log = logging.getLogger("jjq.spark")
 # These are the names of the methods of Spark's MergeIntoWriter.
 Rows = Literal["whenMatched", "whenNotMatched", "whenNotMatchedBySource"]
 Action = Literal["update", "insert", "delete"]
+
+# By the condition of Spark's error.
+_ADVICE = {
+    "INVALID_NON_DETERMINISTIC_EXPRESSIONS": (
+        "A merge's clauses cannot call a function such as uuid() or rand(); compute the value in the source, as in "
+        'source.withColumn("new_id", expr("uuid()")), and assign that column'
+    ),
+    "UNSUPPORTED_MERGE_CONDITION.SUBQUERY": (
+        "A condition cannot have a subquery in a merge, or in an update or delete that is given a Column; give an "
+        "update or delete only SQL text, or move the subquery to the merge's source"
+    ),
+}
 
 
 @dataclass(frozen=True, eq=False)
@@ -142,6 +155,7 @@ class MergeStatement:
         self._target = target
         self._source = source
         self._evolves = evolves
+        self._converter = Converter(target.name.spark, fills_fields=evolves)
         self._aliased_target = AliasedTarget(target.topic, command, uuid.uuid4().hex)
         # Only this whole name tells the target from a read of the same table in the source.
         self._name_parts = (target.name.catalog, self._aliased_target.schema_name, *target.qualifier)
@@ -152,7 +166,7 @@ class MergeStatement:
         on_column = self._bind(condition)
         bound_clauses = [self._bind_clause(clause) for clause in clauses]
         if self._evolves:
-            self._add_columns(clauses)
+            self._add_columns(on_column, bound_clauses)
         writer = self._resolved_source().mergeInto(quote_name(*self._name_parts), on_column)
         for clause in bound_clauses:
             when: Any = getattr(writer, clause.rows)(clause.condition)
@@ -162,8 +176,19 @@ class MergeStatement:
                 writer = getattr(when, f"{clause.action}All")()
             else:
                 writer = getattr(when, clause.action)({key: to_column(value) for key, value in assignments.items()})
-        writer.merge()
+        try:
+            writer.merge()
+        except AnalysisException as error:
+            self._explain(error)
+            raise
         return self._aliased_target.statement_id
+
+    def _explain(self, error: AnalysisException) -> None:
+        """Remove the target's internal name from an error's text, and add advice if Spark's own limits are the cause."""
+        prefix = re.compile(r"\.".join(f"`?{re.escape(part)}`?" for part in self._name_parts[:2]) + r"\.")
+        rewrite_spark_error(error, lambda text: prefix.sub("", text))
+        if advice := _ADVICE.get(error.getCondition() or ""):
+            rewrite_spark_error(error, lambda text: f"{advice}.\n{text}")
 
     def _read_table(self) -> DataFrame:
         return self._target.name.spark.table(quote_name(*self._name_parts))
@@ -191,9 +216,10 @@ class MergeStatement:
         plan = self._source._jdf.queryExecution().analyzed()
         return DataFrame(jvm.org.apache.spark.sql.classic.Dataset.ofRows(spark._jsparkSession, plan), spark)
 
-    def _add_columns(self, clauses: Sequence[Clause]) -> None:
+    def _add_columns(self, condition: Column, clauses: Sequence[Clause]) -> None:
         """Add the source's columns and fields that the clauses assign. Before 4.3, Spark cannot do that in a MERGE."""
         if definitions := self._missing_columns(clauses):
+            self._check_unambiguous(condition, clauses)
             name = self._target.name
             try:
                 name.spark.sql(f"ALTER TABLE {name.sql} ADD COLUMNS ({', '.join(definitions)})")
@@ -203,7 +229,29 @@ class MergeStatement:
                     raise
             self._table = self._read_table()
 
+    def _check_unambiguous(self, condition: Column, clauses: Sequence[Clause]) -> None:
+        """Raise Spark's error now, before the table changes, if a name will also match one of the new columns."""
+        paths = self._assigned_paths(clauses)
+        new_names = {path[0] for path in paths if find_field(self._table.schema, path[:1]) is None}
+        wider_table = self._table.select("*", *(sf.lit(None).alias(name) for name in new_names))
+        expressions: list[Expression | None] = [condition]
+        for clause in clauses:
+            if clause.rows == "whenMatched":
+                expressions += [clause.condition, *(clause.assignments or {}).values()]
+        for expression in expressions:
+            try:
+                if expression is not None:
+                    self._source.crossJoin(wider_table).select(expression).schema  # noqa: B018 - Connect analyses it now
+            except AnalysisException as error:
+                if error.getCondition() == "AMBIGUOUS_REFERENCE":
+                    self._explain(error)
+                    raise
+
     def _missing_columns(self, clauses: Sequence[Clause]) -> list[str]:
+        return missing_columns(self._table.schema, self._source.schema, self._assigned_paths(clauses))
+
+    def _assigned_paths(self, clauses: Sequence[Clause]) -> list[list[str]]:
+        """Return the columns and fields to which the clauses can assign values of the source."""
         schema = self._table.schema
         paths: list[list[str]] = []
         for clause in clauses:
@@ -211,31 +259,34 @@ class MergeStatement:
                 paths += [[name] for name in self._source.columns]
             elif clause.rows != "whenNotMatchedBySource":
                 paths += [target_path(name, schema, self._target.qualifier) for name in clause.assignments or ()]
-        return missing_columns(schema, self._source.schema, paths)
+        return paths
 
     def _assignments_of(self, clause: Clause) -> Assignments | None:
-        """Return a clause's assignments with their casts, or None if Spark's own form for all columns is the same."""
-        schema = self._table.schema
-        assignments = self._assign_all_columns(schema) if clause.assignments is None else clause.assignments
-        if assignments is None:
-            return None
+        """Return a clause's converted assignments, or None if Spark's own form for all columns is the same."""
+        if clause.assignments is None:
+            return self._assign_all_columns(is_update=clause.action == "update")
         if clause.rows == "whenNotMatched":
             frame = self._source
         elif clause.rows == "whenMatched":
             frame = self._source.crossJoin(self._table)
         else:
             frame = self._table
-        return with_casts(assignments, frame, schema, self._target.qualifier)
+        return self._converter.convert_all(clause.assignments, frame, self._table.schema, self._target.qualifier)
 
-    def _assign_all_columns(self, schema: StructType) -> Assignments | None:
+    def _assign_all_columns(self, *, is_update: bool) -> Assignments | None:
         source_schema = self._source.schema
-        pairs = [(field, find_field(source_schema, [field.name])) for field in schema]
+        pairs = [(field, find_field(source_schema, [field.name])) for field in self._table.schema]
         common_pairs = [(field, source_field) for field, source_field in pairs if source_field is not None]
         if len(common_pairs) < len(pairs):
             if not self._evolves:
                 return None  # Spark names the column that the source lacks
-        elif not any(needs_cast(source_field.dataType, field) for field, source_field in common_pairs):
+        elif not any(self._converter.changes(source.dataType, field.dataType) for field, source in common_pairs):
             return None
-        return {
-            quote_name(field.name): self._source[quote_name(source_field.name)] for field, source_field in common_pairs
-        }
+        assignments = {}
+        for field, source_field in common_pairs:
+            value = self._source[quote_name(source_field.name)]
+            old_value = sf.col(quote_name(*self._name_parts, field.name)) if is_update else None
+            assignments[quote_name(field.name)] = self._converter.convert(
+                value, source_field.dataType, field, old_value
+            )
+        return assignments

@@ -12,12 +12,12 @@ from pyspark.sql import functions as sf
 from jjq import InvalidArgument
 from jjq.integration import short_repr
 from pyspark_jjq.tables import maintenance, results
-from pyspark_jjq.tables.assignments import Assignments, Expression, check_assignments, check_condition, with_casts
+from pyspark_jjq.tables.assignments import Assignments, Expression, check_assignments, check_condition
 from pyspark_jjq.tables.catalog_name import NO_PATHS, CatalogName
+from pyspark_jjq.tables.conversions import Converter
 from pyspark_jjq.tables.definition import TableBuilder
 from pyspark_jjq.tables.maintenance import OptimizeBuilder
 from pyspark_jjq.tables.merge import Clause, MergeBuilder, MergeStatement
-from pyspark_jjq.tables.sql_text import parse_name, quote_name
 from pyspark_jjq.tables.target import Target
 
 _COPY_ADVICE = "copy the rows with CREATE TABLE … AS SELECT, or with saveAsTable"
@@ -77,7 +77,7 @@ class Table:
     def toDF(self) -> DataFrame:
         """Return the table's current rows."""
         frame = self._target.read()
-        self._target.returned_frames.add(frame, self._target.qualifier[-1])
+        self._target.returned_frames.add(frame)
         return frame
 
     def alias(self, aliasName: str) -> Table:
@@ -103,12 +103,13 @@ class Table:
         text_assignments = None
         if not any(isinstance(value, Column) for value in (condition, *assignments.values())):
             frame = self._target.read()
-            text_assignments = with_casts(assignments, frame, frame.schema, self._target.qualifier)
+            converter = Converter(self._name.spark)
+            text_assignments = converter.convert_all(assignments, frame, frame.schema, self._target.qualifier)
         if text_assignments is None or any(isinstance(value, Column) for value in text_assignments.values()):
             self._run_as_merge(Clause("whenMatched", "update", None, assignments), condition)
             return
         # A line break ends any comment in the text.
-        terms = [f"{quote_name(*parse_name(name) or ())} = {value}\n" for name, value in text_assignments.items()]
+        terms = [f"{name} = {value}\n" for name, value in text_assignments.items()]
         self._run_sql(f"UPDATE {self._target.sql} SET {', '.join(terms)}", condition)
 
     def delete(self, condition: Expression | None = None) -> None:

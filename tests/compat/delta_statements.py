@@ -53,7 +53,8 @@ def calls(spark, new, test, limit):
     def merge_other_fields(table):
         upsert(table, f"SELECT id, n, named_struct('a', n, 'b', id) box FROM ({new})").withSchemaEvolution().execute()
         other_fields = f"SELECT id + 1 id, n, if(n > 1, named_struct('a', string(id), 'c', n), NULL) box FROM ({new})"
-        return upsert(table, other_fields).withSchemaEvolution().execute()
+        wider_table = type(table).forName(spark, table.detail().first().name)  # Delta Lake's object has the old columns
+        return upsert(wider_table, other_fields).withSchemaEvolution().execute()
 
     as_text = f"SELECT id, string(n) n FROM ({new})"
     with_extra = f"SELECT id, 1 extra FROM ({new})"

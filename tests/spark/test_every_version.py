@@ -61,6 +61,15 @@ def test_a_topic_keeps_what_parquet_keeps(
     assert ours.selectExpr("_c0 = 'aB'").collect() == [(True,), (None,)]
 
 
+def test_nested_columns_can_be_null_or_empty_in_every_row(spark: SparkSession, t: Topics) -> None:
+    kinds = ["ARRAY<MAP<STRING, INT>>", "ARRAY<ARRAY<ARRAY<STRING>>>", "ARRAY<STRUCT<a: ARRAY<STRING>>>"]
+    columns = [f"CAST(if(id = 0, NULL, array()) AS {kind}) c{number}" for number, kind in enumerate(kinds)]
+    box = "if(id = 0, NULL, named_struct('n', id, 'm', map('k', CAST(array() AS ARRAY<MAP<INT, INT>>)))) box"
+    write(t, spark.range(2).coalesce(1).selectExpr(*columns, box))
+    stored_rows = [tuple(row.values()) for row in t.store.topic("t").read().read_all().to_pylist()]
+    assert stored_rows == [(None, None, None, None), ([], [], [], {"n": 1, "m": [("k", [])]})]
+
+
 def test_appends_match_by_name_and_merge(spark: SparkSession, t: Topics) -> None:
     t.push("t", [{"n": 1}], schema="n int, ratio double, note string, place struct<lat: int, lon: int>")
     added = spark.sql("SELECT 5000000000 N, 2 ratio, NULL note, named_struct('lon', 13, 'up', 3, 'lat', 52) place")

@@ -36,8 +36,9 @@ def use_every_call(spark):
     assert counts.collect() == [(3, 1, 1, 1)]
     assert rows_of(table) == [("1", "2027-02-01", "a"), ("3", "None", "None"), ("4", "2027-02-04", "c")]
 
-    with pytest.raises(AnalysisException, match=r"Did you mean[^$]*$"):
+    with pytest.raises(AnalysisException, match="UNRESOLVED_COLUMN") as refusal:
         merge.whenMatchedUpdate(set={"note": "t.notes"}).execute()
+    assert "$merge$" not in str(refusal.value)
 
     frame = table.toDF()
     table.update(frame.id == 3, {"day": f.lit("9999-12-31"), "note": f.concat(frame["id"].cast("string"), f.lit("!"))})

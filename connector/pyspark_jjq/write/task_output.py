@@ -19,6 +19,7 @@ from pyspark_jjq.write.backfills import TaskSession
 from pyspark_jjq.write.bad_rows import stage_rows
 from pyspark_jjq.write.dead_letters import DeadLetterSource
 from pyspark_jjq.write.destination import Destination, Staging
+from pyspark_jjq.write.empty_arrays import repair_empty_arrays
 from pyspark_jjq.write.query_records import written_topic
 
 # A task does not know how many others there are, so its allowance shrinks with its number. Tasks of equal size send at
@@ -72,7 +73,7 @@ def write_task(
 
     `store` opens the store, and is called only to stage files. After an error, no files remain.
     """
-    unread_batches = (batch for batch in batches if batch.num_rows)
+    unread_batches = (repair_empty_arrays(batch) for batch in batches if batch.num_rows)
     buffered_batches = []
     free_bytes = message_allowance(task)
     for batch in unread_batches:

@@ -124,20 +124,28 @@ def test_assigned_text_is_cast_and_invalid_text_is_refused(spark, store, configu
 
 
 def test_nested_text_is_cast_and_evolution_fills_missing_fields(spark, store):
-    spark.sql("CREATE TABLE jjq.t (id INT, box STRUCT<day: DATE, b: INT>, `a-b` ARRAY<MAP<STRING, INT>>)")
+    spark.sql("CREATE TABLE jjq.t (id INT, box STRUCT<day: DATE, b: INT>, `a-b` ARRAY<MAP<INT, INT>>)")
     table = Table.forName(spark, "jjq.t").alias("t")
 
     def upsert(rows):
         source = spark.sql(f"VALUES {rows} AS (id, box, `a-b`)").alias("s")
         return table.merge(source, "t.id = s.id").whenMatchedUpdateAll().whenNotMatchedInsertAll()
 
-    upsert("(1, named_struct('b', 2, 'day', '2027-01-02'), array(map('k', '3'))), (2, NULL, NULL)").execute()
-    assert table.toDF().orderBy("id").collect() == [(1, (date(2027, 1, 2), 2), [{"k": 3}]), (2, None, None)]
+    upsert("(1, named_struct('b', 2, 'day', '2027-01-02'), array(map('5', '3'))), (2, NULL, NULL)").execute()
+    assert table.toDF().orderBy("id").collect() == [(1, (date(2027, 1, 2), 2), [{5: 3}]), (2, None, None)]
     other_fields = "(1, named_struct('c', 7), NULL), (2, NULL, NULL), (3, named_struct('c', 8), NULL)"
     upsert(other_fields).withSchemaEvolution().execute()
-    table.update("id = 2", {"a-b": "array(map('k', '4'))"})
-    expected = [(1, (date(2027, 1, 2), 2, 7), None), (2, None, [{"k": 4}]), (3, (None, None, 8), None)]
+    table.update("id = 2", {"a-b": "array(map('5', '4'))"})
+    expected = [(1, (date(2027, 1, 2), 2, 7), None), (2, None, [{5: 4}]), (3, (None, None, 8), None)]
     assert table.toDF().orderBy("id").collect() == expected
+
+
+def test_null_struct_keeps_the_deeper_fields_that_the_source_lacks(spark, store):
+    spark.sql("CREATE TABLE jjq.t AS SELECT 1 id, named_struct('x', 1, 'inner', named_struct('a', 1, 'b', 2)) box")
+    table = Table.forName(spark, "jjq.t").alias("t")
+    source = spark.sql("SELECT 1 id, CAST(NULL AS STRUCT<x: INT, inner: STRUCT<a: INT>>) box")
+    table.merge(source.alias("s"), "t.id = s.id").withSchemaEvolution().whenMatchedUpdateAll().execute()
+    assert table.toDF().collect() == [(1, (None, (None, 2)))]
 
 
 def test_refused_evolution_adds_no_column(spark, store):

@@ -41,7 +41,10 @@ def use_every_call(spark):
     assert "$merge$" not in str(refusal.value)
 
     frame = table.toDF()
-    table.update(frame.id == 3, {"day": f.lit("9999-12-31"), "note": f.concat(frame["id"].cast("string"), f.lit("!"))})
+    ids = f.transform(f.array(f.lit(0)), lambda zero: zero + frame["id"] * f.col("id") - 6)
+    table.update(frame.id == 3, {"day": f.lit("9999-12-31"), "note": f.concat(ids[0].cast("string"), f.lit("!"))})
+    with pytest.raises(AnalysisException, match="alias"):
+        table.delete(spark.table("jjq.stock").id == 3)
     table.delete("note = 'a'")
     assert rows_of(table) == [("3", "9999-12-31", "3!"), ("4", "2027-02-04", "c")]
     assert history_of(table, 3) == [

@@ -62,15 +62,18 @@ def _check_retention(topic: Topic, settings: Mapping[str, Any]) -> None:
         "retention_bytes": config.retention_bytes,
         "retention_segments": config.retention_segments,
     }
-    for name, limit in limits.items():
-        if limit and name not in settings:
-            flag = name.replace("_", "-")
-            raise InvalidArgument(
-                f"topic {topic.name!r} has the setting {name}, which would delete a keyed table's current rows and then "
-                "fail its reads. Nothing was changed",
-                topic=topic.name,
-                hint=Hint(f"also pass {name}=None", cli=f"add --{flag} none", spark=f"also set {name} 'none'"),
-            )
+    names = [name for name, limit in limits.items() if limit and name not in settings]
+    if names:
+        raise InvalidArgument(
+            f"topic {topic.name!r} has {' and '.join(names)}, which would delete a keyed table's current rows and then "
+            "fail its reads. Nothing was changed",
+            topic=topic.name,
+            hint=Hint(
+                "also pass " + ", ".join(f"{name}=None" for name in names),
+                cli="add " + " ".join(f"--{name.replace('_', '-')} none" for name in names),
+                spark="also set " + ", ".join(f"{name} 'none'" for name in names),
+            ),
+        )
 
 
 def _replace_with_keyed_copy(

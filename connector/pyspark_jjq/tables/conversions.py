@@ -56,7 +56,7 @@ class Converter:
         if isinstance(kind, ArrayType) and isinstance(target, ArrayType):
             return self.changes(kind.elementType, target.elementType)
         if isinstance(kind, MapType) and isinstance(target, MapType):
-            return self.changes(kind.valueType, target.valueType)
+            return self.changes(kind.keyType, target.keyType) or self.changes(kind.valueType, target.valueType)
         if isinstance(kind, StructType) and isinstance(target, StructType):
             return self._changes_struct(kind, target)
         return _is_text(kind) and isinstance(target, AtomicType) and not _is_text(target)
@@ -80,24 +80,25 @@ class Converter:
             return sf.transform(value, lambda element: self.convert(element, kind.elementType, element_field))
         if isinstance(kind, MapType) and isinstance(target, MapType):
             item_field = StructField(field.name, target.valueType)
-            return sf.transform_values(value, lambda _, item: self.convert(item, kind.valueType, item_field))
+            key_field = StructField(field.name, target.keyType)
+            with_keys = sf.transform_keys(value, lambda key, _: self.convert(key, kind.keyType, key_field))
+            return sf.transform_values(with_keys, lambda _, item: self.convert(item, kind.valueType, item_field))
         if isinstance(kind, StructType) and isinstance(target, StructType):
             return self._convert_struct(value, kind, target, old_value)
         return self._cast_text(value, field)
 
     def _convert_struct(self, value: Column, kind: StructType, target: StructType, old_value: Column | None) -> Column:
         has_value = value.isNotNull()
+        if old_value is not None and _lacks_fields(kind, target):
+            has_value |= old_value.isNotNull()
         members = []
         for field in target:
             value_field = find_field(kind, [field.name])
             old_member = None if old_value is None else old_value[field.name]
             if value_field is not None:
                 member = self.convert(value[value_field.name], value_field.dataType, field, old_member)
-            elif old_value is not None:
-                member = old_value[field.name]
-                has_value |= old_value.isNotNull()
             else:
-                member = sf.lit(None).cast(field.dataType)
+                member = sf.lit(None).cast(field.dataType) if old_member is None else old_member
             members.append(member.alias(field.name))
         return sf.when(has_value, sf.struct(*members))
 
@@ -107,11 +108,19 @@ class Converter:
         if self._is_ansi():
             return text.cast(target)
         value = text.try_cast(target)
-        message = sf.concat(sf.lit(f"column {field.name!r} needs {target.simpleString()}, not the text "), text)
+        message = sf.concat(sf.lit(f"{field.name!r} needs {target.simpleString()}, not the text '"), text, sf.lit("'"))
         return sf.when(text.isNotNull() & value.isNull(), sf.raise_error(message)).otherwise(value)
 
     def _is_ansi(self) -> bool:
         return (self._spark.conf.get("spark.sql.ansi.enabled") or "").strip().lower() == "true"
+
+
+def _lacks_fields(kind: DataType, target: DataType) -> bool:
+    """Return whether a struct, or one among its fields, lacks a field of the target."""
+    if not (isinstance(kind, StructType) and isinstance(target, StructType)):
+        return False
+    pairs = [(find_field(kind, [field.name]), field) for field in target]
+    return any(own_field is None or _lacks_fields(own_field.dataType, field.dataType) for own_field, field in pairs)
 
 
 def _is_text(kind: DataType) -> bool:

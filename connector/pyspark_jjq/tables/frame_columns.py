@@ -1,7 +1,10 @@
-"""Lets a merge use the Columns of `Table.toDF()`.
+"""Lets a merge use the Columns of `Table.toDF()`, and lambdas that name other columns.
 
 Such a Column belongs to its DataFrame's read of the table, but a statement reads its target anew. Each reference is
 therefore replaced by the column's qualified name. Classic Spark and Spark Connect represent references differently.
+
+Spark resolves a merge's names before its lambdas, and fails on a name within one. Such a name therefore becomes a
+lambda variable, as it does in SQL text. Spark later takes a variable that no lambda declares for a column.
 """
 
 from __future__ import annotations
@@ -42,8 +45,6 @@ class ReturnedFrames:
 
     def rebind(self, column: Column, source: DataFrame, qualifier: Sequence[str]) -> Column:
         """Return the column with its references to those DataFrames replaced by names that begin with `qualifier`."""
-        if not self._frame_ids:
-            return column
         if is_remote(source.sparkSession):
             return self._rebind_remote(column, source, qualifier)
         return self._rebind_classic(column, source, qualifier)
@@ -51,45 +52,59 @@ class ReturnedFrames:
     def _rebind_classic(self, column: Column, source: DataFrame, qualifier: Sequence[str]) -> Column:
         spark = source.sparkSession
         jvm: Any = spark._jvm
-        source_columns = source._jdf.queryExecution().analyzed().outputSet()
+        catalyst = jvm.org.apache.spark.sql.catalyst
 
         def is_of_target(attribute: Any) -> bool:
             if not self._has_id(attribute.exprId().id()):
                 return False
-            if not source_columns.contains(attribute):
+            if not source._jdf.queryExecution().analyzed().outputSet().contains(attribute):
                 return True
             metadata = attribute.metadata()
             if metadata.contains(_FRAME_ID) and metadata.getLong(_FRAME_ID) == source._jdf.id():
                 return False
             raise _ambiguity_error(attribute.name())
 
-        def rewrite(expression: Any) -> Any:
-            if expression.nodeName() == "AttributeReference" and is_of_target(expression):
+        def rewrite(expression: Any, is_in_lambda: bool) -> Any:
+            kind = expression.nodeName()
+            if kind == "AttributeReference" and is_of_target(expression):
                 name = quote_name(*qualifier, expression.name())
-                return jvm.org.apache.spark.sql.catalyst.analysis.UnresolvedAttribute.quotedString(name)
+                return rewrite(catalyst.analysis.UnresolvedAttribute.quotedString(name), is_in_lambda)
+            if kind == "UnresolvedAttribute" and is_in_lambda:
+                return catalyst.expressions.UnresolvedNamedLambdaVariable(expression.nameParts())
             children = expression.children()
             if children.isEmpty():
                 return expression
-            new_children = [rewrite(children.apply(index)) for index in range(children.size())]
+            is_in_lambda |= kind == "LambdaFunction"
+            new_children = [rewrite(children.apply(index), is_in_lambda) for index in range(children.size())]
             return expression.withNewChildren(jvm.PythonUtils.toSeq(new_children))
 
-        new_expression = rewrite(spark._jsparkSession.expression(column._jc))
+        old_expression = spark._jsparkSession.expression(column._jc)
+        if not self._frame_ids and "lambdafunction(" not in old_expression.toString():  # a walk calls the JVM often
+            return column
+        new_expression = rewrite(old_expression, False)
         return Column(jvm.org.apache.spark.sql.classic.ExpressionUtils.column(new_expression))
 
     def _rebind_remote(self, column: Column, source: DataFrame, qualifier: Sequence[str]) -> Column:
         from pyspark.sql.connect.column import Column as RemoteColumn
-        from pyspark.sql.connect.expressions import ColumnReference
+        from pyspark.sql.connect.expressions import ColumnReference, UnresolvedNamedLambdaVariable
 
         source_plan = _plan_of(source)
         source_plan_ids = set(_plan_ids(source_plan))
 
-        def rewrite(reference: Any) -> Any:
+        def rebind_reference(reference: Any) -> Any:
             if not self._has_id(reference._plan_id) or reference._plan_id == source_plan._plan_id:
                 return reference
             name = reference._unparsed_identifier
             if reference._plan_id in source_plan_ids:
                 raise _ambiguity_error(name)
             return ColumnReference(quote_name(*qualifier, *(parse_name(name) or [name])))
+
+        def rewrite(old_reference: Any, is_in_lambda: bool) -> Any:
+            reference = rebind_reference(old_reference)
+            if not is_in_lambda or reference._plan_id is not None:
+                return reference
+            name = reference._unparsed_identifier
+            return UnresolvedNamedLambdaVariable(parse_name(name) or name.split("."))
 
         remote_column: Any = column
         return RemoteColumn(_map_references(remote_column._expr, rewrite))
@@ -109,18 +124,19 @@ def _plan_ids(node: Any) -> Iterator[int]:
             yield from _plan_ids(value)
 
 
-def _map_references(node: Any, rewrite: Callable[[Any], Any]) -> Any:
+def _map_references(node: Any, rewrite: Callable[[Any, bool], Any], is_in_lambda: bool = False) -> Any:
     """Return a copy of a Spark Connect expression in which `rewrite` has replaced each reference to a column."""
-    from pyspark.sql.connect.expressions import ColumnReference, Expression
+    from pyspark.sql.connect.expressions import ColumnReference, Expression, LambdaFunction
 
     if isinstance(node, ColumnReference):
-        return rewrite(node)
+        return rewrite(node, is_in_lambda)
     if type(node) in (list, tuple):
-        return type(node)(_map_references(element, rewrite) for element in node)
+        return type(node)(_map_references(element, rewrite, is_in_lambda) for element in node)
     if not isinstance(node, Expression):
         return node
+    is_in_lambda |= isinstance(node, LambdaFunction)
     new_node = copy.copy(node)
-    vars(new_node).update({name: _map_references(value, rewrite) for name, value in vars(node).items()})
+    vars(new_node).update({name: _map_references(value, rewrite, is_in_lambda) for name, value in vars(node).items()})
     return new_node
 
 

@@ -39,8 +39,14 @@ log = logging.getLogger("jjq.spark")
 Rows = Literal["whenMatched", "whenNotMatched", "whenNotMatchedBySource"]
 Action = Literal["update", "insert", "delete"]
 
+_OTHER_FRAME_ADVICE = (
+    "A Column must come from the source or from toDF() of this table object; otherwise give the table an alias, and name "
+    'the column as in col("t.id")'
+)
 # By the condition of Spark's error.
 _ADVICE = {
+    "CANNOT_RESOLVE_DATAFRAME_COLUMN": _OTHER_FRAME_ADVICE,
+    "MISSING_ATTRIBUTES.RESOLVED_ATTRIBUTE_APPEAR_IN_OPERATION": _OTHER_FRAME_ADVICE,
     "INVALID_NON_DETERMINISTIC_EXPRESSIONS": (
         "A merge's clauses cannot call a function such as uuid() or rand(); compute the value in the source, as in "
         'source.withColumn("new_id", expr("uuid()")), and assign that column'
@@ -191,7 +197,10 @@ class MergeStatement:
             rewrite_spark_error(error, lambda text: f"{advice}.\n{text}")
 
     def _read_table(self) -> DataFrame:
-        return self._target.name.spark.table(quote_name(*self._name_parts))
+        """Read the table so that it can be joined with the source, which on Spark Connect needs the same session."""
+        spark = self._target.name.spark
+        session = self._source.sparkSession if is_remote(spark) else spark
+        return session.table(quote_name(*self._name_parts))
 
     def _bind(self, expression: Expression) -> Column:
         if isinstance(expression, str):

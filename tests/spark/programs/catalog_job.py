@@ -20,13 +20,16 @@ def merge_a_stream(spark: SparkSession) -> None:
     def merge(batch, _):
         table = Table.forName(batch.sparkSession, "jjq.worst").alias("t")
         table.merge(batch.alias("s"), "t.carrier = s.carrier").whenNotMatchedInsertAll().execute()
+        builder = outer_table.merge(batch.selectExpr("*", "2 factor").alias("s"), "t.carrier = s.carrier")
+        builder.withSchemaEvolution().whenMatchedUpdate(set={"factor": "s.factor"}).execute()
 
     use_every_call(spark)
     spark.sql("CREATE TABLE jjq.worst (carrier STRING, delay INT) TBLPROPERTIES (key 'carrier')")
+    outer_table = Table.forName(spark, "jjq.worst").alias("t")  # its session is not that of the batches
     with tempfile.TemporaryDirectory() as checkpoint:
         writer = spark.readStream.table("jjq.late").writeStream.trigger(availableNow=True)
         writer.foreachBatch(merge).start(checkpointLocation=checkpoint).awaitTermination()
-    assert spark.table("jjq.worst").collect() == [("UA", 31)]
+    assert spark.table("jjq.worst").collect() == [("UA", 31, 2)]
 
 
 def main(store: str, jar: str | None = None) -> None:

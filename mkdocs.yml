@@ -77,7 +77,6 @@ nav:
           - guides/backup.md
           - guides/cold-store.md
           - guides/shared-store.md
-          - guides/cluster.md
           - guides/capacity.md
   - Reference:
       - Spark:
@@ -87,19 +86,16 @@ nav:
           - reference/spark-sql.md
           - reference/spark-lookup.md
           - reference/job-status.md
-          - reference/example-jobs.md
       - Topics and tables:
           - reference/topics.md
           - reference/types.md
           - reference/tables.md
           - reference/corrections.md
-          - reference/redaction.md
       - Python:
           - reference/python-api.md
           - reference/duckdb.md
           - reference/producers.md
           - reference/consumers.md
-          - reference/concurrent-calls.md
           - reference/errors.md
       - Kafka:
           - reference/kafka.md
@@ -124,10 +120,10 @@ nav:
   - Contributing:
       - project/CONTRIBUTING.md
       - project/tests/README.md
-      - architecture.md
-      - reference/file-format.md
-      - reference/connector-interface.md
-      - reference/spark-host.md
-      - reference/spark-internals.md
+      - internals/architecture.md
+      - internals/file-format.md
+      - internals/connector-interface.md
+      - internals/spark-host.md
+      - internals/spark-internals.md
       - decisions/README.md
       - project/SECURITY.md

@@ -1,4 +1,4 @@
-# Three brokers and two maintenance processes on a shared store; see docs/guides/cluster.md.
+# Three brokers and two maintenance processes on a shared store; see docs/guides/shared-store.md.
 # PostgreSQL and the bucket must already exist.
 # Push the image from conf/Containerfile to your registry, set its name and the URLs in both pods, and create the secrets:
 #   kubectl create secret generic jjq-credentials --from-env-file credentials.env   # PGPASSWORD and the bucket's keys

@@ -63,7 +63,7 @@ ELSEWHERE = {
     jjq.Store.export_delta: "`progress` gets the rows done, an estimate of their total and the step. The table remembers "
     "`partition_by`, `metadata` and `grace_hours`. See the [guide](../guides/delta.md).",
     jjq.Topic.trim: "See [positions](topics.md#positions) and the [guide](../guides/operations.md#trim-a-topic).",
-    jjq.Store.redact: "See the [guide](../guides/redaction.md) and [rules](redaction.md).",
+    jjq.Store.redact: "See the [guide](../guides/redaction.md) and [rules](../guides/redaction.md#redaction).",
     jjq.Store.alter_pipe: "See the [settings](pipes.md#settings). `schema` declares further columns.",
     jjq.Store.sql: "`params` is a list for the placeholders `?`, or a dict for `$name`. See the [rules](duckdb.md).",
     jjq.Topic.versions: "Without `up_to`, it first [records one](corrections.md#versions) for the latest pushes.",

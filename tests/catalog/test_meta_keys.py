@@ -123,7 +123,7 @@ def test_source_writes_only_declared_keys():
 
 
 def test_manual_lists_exactly_the_declared_keys():
-    manual = (ROOT / "docs/reference/file-format.md").read_text()
+    manual = (ROOT / "docs/internals/file-format.md").read_text()
     tables = "".join(re.findall(r"\| Key in `meta` .*?\n\n", manual, re.DOTALL))
     listed = [re.sub("<.*?>", "{}", key) for key in re.findall(r"^\| `(.*?)`", tables, re.MULTILINE)]
     assert sorted(listed) == sorted(kind.form for kind in Meta)

@@ -44,7 +44,7 @@ DETAILS = {
     "jjq topic versions": "guides/time-travel.md",
     "jjq pipe create": "guides/pipes.md",
     "jjq backup": "guides/backup.md#back-up-a-directory",
-    "jjq migrate": "guides/cluster.md#migrate-a-directory",
+    "jjq migrate": "guides/shared-store.md#migrate-a-directory",
     "jjq cold grace": "guides/cold-store.md#grace-period",
     "jjq cold adopt": "guides/cold-store.md#copy-move-or-restore-a-store",
     "jjq cold restore": "guides/cold-store.md#after-losing-the-disk",

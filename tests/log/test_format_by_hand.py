@@ -1,4 +1,4 @@
-"""Reads a store using only docs/reference/file-format.md. The numbers here come from that page, not from the code."""
+"""Reads a store using only docs/internals/file-format.md. The numbers here come from that page, not from the code."""
 
 import base64
 import contextlib

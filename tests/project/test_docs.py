@@ -39,7 +39,7 @@ PAGES = sorted([*ROOT.glob("*.md"), ROOT / "tests" / "README.md", *(ROOT / "docs
 API = "docs/reference/python-api.md"
 ERRORS = "docs/reference/errors.md"
 TOPICS = "docs/reference/topics.md"
-FORMAT = "docs/reference/file-format.md"
+FORMAT = "docs/internals/file-format.md"
 GUIDES = (
     "cold-store",
     "producing",
@@ -62,7 +62,6 @@ REFERENCES_WITH_EXAMPLES = (
     "files",
     "pipes",
     "producers",
-    "redaction",
     "storage",
     "tables",
     "topics",

@@ -1,6 +1,6 @@
 """The declared key of a keyed topic: its encoding as a record key, and the column that marks deletes.
 
-The encoding is part of the stored format, and is specified in `docs/reference/file-format.md`. It is implemented twice,
+The encoding is part of the stored format, and is specified in `docs/internals/file-format.md`. It is implemented twice,
 for single rows and for columns, and does not change when a key column is widened.
 """
 

@@ -2,7 +2,7 @@
 
 Arrow IPC has no checksum, so a damaged stream may read as a valid shorter one. Each record batch therefore carries a
 fixed-width *field* in its custom metadata, in base64 so that other Arrow readers accept it. An active file also has an
-index of fixed-width *entries*. See `docs/reference/file-format.md`.
+index of fixed-width *entries*. See `docs/internals/file-format.md`.
 
 All checksums are CRC32C (RFC 3720).
 """

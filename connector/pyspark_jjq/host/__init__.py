@@ -1,1 +1,1 @@
-"""The Python processes that answer a JVM's adapter. docs/reference/spark-host.md describes them and their link."""
+"""The Python processes that answer a JVM's adapter. docs/internals/spark-host.md describes them and their link."""

@@ -1,4 +1,4 @@
--- docs/reference/file-format.md explains the negative values of record_offset and partition.
+-- docs/internals/file-format.md explains the negative values of record_offset and partition.
 
 -- name: add_object_reference
 INSERT INTO object_references (id, hash, topic_id, partition, record_offset, created_at)

@@ -4,7 +4,7 @@ A waiting process puts its value in its slot. The lock holder writes all such va
 index entry, it copies that entry and its position into each slot. A value is committed exactly if that entry is in the
 index, so the outcome is known even if the lock holder dies.
 
-See docs/decisions/0027 for the reasons and docs/reference/file-format.md for the layout.
+See docs/decisions/0027 for the reasons and docs/internals/file-format.md for the layout.
 """
 
 from __future__ import annotations

@@ -27,21 +27,29 @@ markdown_extensions:
 nav:
   - Start:
       - Tasks: README.md
-      - Overview: project/README.md
-      - quickstart.md
-      - guarantees.md
-      - glossary.md
+      - First path:
+          - quickstart.md
+          - Streams: guides/spark.md
+          - Spark SQL: guides/sql.md
+          - Keyed tables: guides/keyed-topics.md
+          - Lookups: guides/lookups.md
+          - Corrections: guides/correcting-data.md
+          - Running a job: guides/running-a-job.md
+          - Python: guides/python.md
+          - Deployment: guides/spark-deployment.md
+          - Operations: guides/operations.md
+      - About jjq:
+          - Overview: project/README.md
+          - guarantees.md
+          - glossary.md
   - Guides:
       - Spark:
-          - guides/spark.md
-          - guides/sql.md
           - guides/from-delta-lake.md
           - guides/dbt.md
           - guides/spark-updates.md
           - guides/replaying.md
           - guides/real-time.md
-          - guides/running-a-job.md
-          - guides/spark-deployment.md
+          - guides/testing-jobs.md
           - guides/example-jobs.md
       - Python:
           - guides/producing.md
@@ -50,9 +58,6 @@ nav:
           - guides/services.md
           - guides/exactly-once.md
       - Tables:
-          - guides/keyed-topics.md
-          - guides/lookups.md
-          - guides/correcting-data.md
           - guides/time-travel.md
           - guides/redaction.md
           - guides/change-feed.md
@@ -73,7 +78,6 @@ nav:
           - guides/nsq.md
       - Production:
           - guides/deployment.md
-          - guides/operations.md
           - guides/backup.md
           - guides/cold-store.md
           - guides/shared-store.md

@@ -42,12 +42,11 @@ TOPICS = "docs/reference/topics.md"
 FORMAT = "docs/internals/file-format.md"
 GUIDES = (
     "cold-store",
+    "python",
     "producing",
     "consuming",
     "channels",
     "exactly-once",
-    "keyed-topics",
-    "lookups",
     "pipes",
     "redaction",
     "delta",
@@ -256,6 +255,16 @@ def test_example_results_are_checked_and_fit_in_80_columns(path: Path) -> None:
         results = [line for line in block.code.splitlines() if "# ->" in line]
         assert [line for line in results if len(line) > 80] == []
         assert len(results) == sum(wanted is not None for _, wanted in statements(block)), f"line {block.line}"
+
+
+def test_first_path_is_in_the_navigation_and_each_page_points_to_the_next() -> None:
+    navigation = [
+        ROOT / "docs" / name for name in re.findall(r"(?m) (\S+\.md)$", page("mkdocs.yml").partition("\nnav:")[2])
+    ]
+    assert navigation[1 : len(FIRST_PATH) + 1] == FIRST_PATH  # after the index
+    for path, next_path in itertools.pairwise(FIRST_PATH):
+        [target] = re.findall(r"(?m)^Next: \[.*\]\((.*)\)\.$", path.read_text(encoding="utf-8"))
+        assert path.parent / target == next_path
 
 
 @pytest.mark.slow

@@ -25,6 +25,7 @@ needs_feed_option = pytest.mark.skipif(SPARK < (4, 3), reason="a table takes rea
         "docs/quickstart.md",
         "docs/guides/spark.md",
         "docs/guides/running-a-job.md",
+        "docs/guides/testing-jobs.md",
         "docs/guides/sql.md",
         "docs/guides/from-delta-lake.md",
         "docs/guides/replaying.md",

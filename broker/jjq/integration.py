@@ -68,10 +68,11 @@ from jjq.format.sealed import SEALED_BATCH_BYTES
 from jjq.format.snapshots import BATCH_ROWS as SNAPSHOT_BATCH_ROWS
 from jjq.format.statistics import Bounds
 from jjq.history.queries import QueryInfo, QueryRecord, ReadTopic, WrittenTopic, topics_in, unselected_topics_in
-from jjq.history.run_ids import PER_TABLE, RunId, run_with_call
+from jjq.history.run_ids import RunId, run_with_call
 from jjq.history.sink_dead_letters import POSITION_HEADER, TRUNCATED_HEADER, TargetPosition
 from jjq.history.versions import ANY_VERSION, Change, WriteDetails
 from jjq.history.versions import UNKNOWN as UNKNOWN_REPLACEMENT
+from jjq.history.writer_names import PER_TABLE, WriterName
 from jjq.model import LogPosition, TablePart, TableRead, TableSnapshot, check_name, visible_name
 from jjq.pipe_settings import Decoding
 from jjq.plans.added_key import ADD_KEY
@@ -213,6 +214,7 @@ __all__ = [
     "WriteDetails",
     "WritePlan",
     "WriterBatch",
+    "WriterName",
     "WrittenTopic",
     "across_replacements",
     "aligned_rows",

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 
 from jjq.history.queries import QueryRecord, ReadTopic
+from jjq.history.writer_names import WriterName
 
 
 class Removal(NamedTuple):
@@ -43,7 +44,7 @@ class TableQuery(NamedTuple):
     def of(cls, writer: str, query_id: str | None, committed_at: int, record: QueryRecord | None) -> TableQuery | None:
         """Describe a writer's last commit. Return None unless it is known to come from a streaming query."""
         if record is None:
-            return cls(writer, query_id, committed_at) if writer == f"spark:{query_id}" else None
+            return cls(writer, query_id, committed_at) if WriterName(writer).is_sink_of(query_id) else None
         return cls(
             writer,
             query_id,

@@ -46,7 +46,7 @@ from jjq.catalog.views import is_view
 from jjq.catalog.writers import known_batch
 from jjq.errors import SubscriberBusy, TopicDeleted
 from jjq.history.epochs import TopicLineages
-from jjq.history.run_ids import PER_TABLE
+from jjq.history.writer_names import WriterName
 from jjq.model import (
     ChannelRow,
     LogPosition,
@@ -323,7 +323,7 @@ class Catalog:
     def writer_topics(self, writer_id: str) -> set[str]:
         """Returns the names of the topics that a writer's remembered batches were written to."""
         rows = self.driver.rows("writer_batches", writer_id=writer_id)
-        table = writer_id.partition(PER_TABLE)[2]  # its batches are stored under another name
+        table = WriterName(writer_id).table  # its batches are stored under another name
         target_names = {table} if table and self.topic(table) else set()
         return target_names | {name for _, positions in rows for name in unpack_positions(positions)}
 

@@ -11,6 +11,7 @@ from jjq.catalog.rows import Driver, Positions, Statements, unpack_positions
 from jjq.errors import Hint, WriterConflict
 from jjq.history.queries import QueryInfo, QueryRecord
 from jjq.history.run_ids import RunId
+from jjq.history.writer_names import WriterName
 from jjq.model import WriterInfo
 
 REMEMBERED_BATCHES = 100  # for each writer; a sink also keeps those that a rewind needs
@@ -109,7 +110,8 @@ def has_committed(reads: Driver, owner: str, batch: int, table_id: str) -> bool:
 
     A stream's files have the owner `spark:QUERY` and Spark's number, whichever writer and number the commit then gets.
     """
-    records = last_batches(reads, owner.removeprefix("spark:")) if owner.startswith("spark:") else []
+    query_id = WriterName(owner).sink_query_id
+    records = [] if query_id is None else last_batches(reads, query_id)
     if records:
         return any(record.last_micro_batch >= batch and record.run.topic_id in ("", table_id) for record in records)
     last_batch_id = last_batch(reads, owner)

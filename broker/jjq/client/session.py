@@ -18,7 +18,8 @@ from jjq.client.direct_read import DirectReader
 from jjq.client.log import AppendStreams
 from jjq.config import MAX_RECORD_BYTES
 from jjq.errors import InvalidArgument, JjqError, StoreReadOnly
-from jjq.history.run_ids import PER_TABLE, RunId
+from jjq.history.run_ids import RunId
+from jjq.history.writer_names import WriterName
 
 
 class ClientSession:
@@ -84,7 +85,7 @@ class ClientSession:
 
     def writer_name(self, name: str) -> str:
         """Returns the name to send for a writer. An older broker knows a `txnAppId` only under its plain name."""
-        return name if self.features.table_writers else name.partition(PER_TABLE)[0]
+        return name if self.features.table_writers else WriterName(name).app
 
     def run_id(self, text: str | None) -> str | None:
         """Leave a query's description out for an older broker, which would take each change of it for a new run."""

@@ -9,7 +9,6 @@ from typing import NamedTuple
 
 from jjq.history.queries import QueryRecord
 
-PER_TABLE = ":table:"  # in a writer's name; see engine/write/table_writers.py
 _FIRST = " jjq.first"
 _MICRO_BATCH = " jjq.batch="
 _CALL = " jjq.call="

@@ -9,6 +9,7 @@ import uuid
 from typing import TYPE_CHECKING, NamedTuple
 
 from jjq import InvalidArgument
+from jjq.integration import WriterName
 
 if TYPE_CHECKING:
     from pyspark import SparkContext
@@ -39,7 +40,7 @@ def numbered_writer(query_id: str, topic: str, number: int) -> str:
     """Return the writer of a query's write to a topic. Stores keep this name, so it must not change between versions."""
     if not re.fullmatch(r"[A-Za-z0-9._:-]{0,190}", topic):
         topic = hashlib.sha256(topic.encode()).hexdigest()
-    return f"spark:{query_id}:{number}:{topic}"
+    return WriterName.of_write(query_id, number, topic).text
 
 
 def run_id_of(group: str | None) -> str | None:

@@ -6,7 +6,7 @@ import hashlib
 from collections.abc import Callable
 
 from jjq import InvalidArgument
-from jjq.integration import PER_TABLE, StageOwner, check_name, short_repr, visible_name
+from jjq.integration import StageOwner, WriterName, check_name, short_repr, visible_name
 from pyspark_jjq.options.parse import SinkOptions
 from pyspark_jjq.options.values import parse_long
 
@@ -43,7 +43,8 @@ def _table_writer(app: str, topic: str | None) -> str:
     except InvalidArgument:  # Delta Lake takes any text
         app = hashlib.sha256(app.encode()).hexdigest()[:_ID_LENGTH]
     name = visible_name(topic or "")
-    longest_length = len(app + PER_TABLE) + max(len(name), _ID_LENGTH)  # the store replaces the table's name with an ID
+    writer = WriterName.of_table(app, name).text
+    longest_length = len(writer) + max(0, _ID_LENGTH - len(name))  # the store replaces the table's name with an ID
     if not name or "#" in name or longest_length > _NAME_LENGTH:
         return app
-    return f"{app}{PER_TABLE}{name}"
+    return writer

@@ -32,6 +32,7 @@ from jjq.integration import (
     Swap,
     WriteDetails,
     WriterBatch,
+    WriterName,
     WrittenTopic,
     check_may_change,
     check_name,
@@ -141,7 +142,7 @@ def _dead_letter_source(owner: StageOwner) -> DeadLetterSource:
 
 def _stream_owner(query_id: str, batch: int) -> StageOwner:
     """Return the owner of a micro-batch's files. It is never the writerId, whose batch numbers may be ahead of Spark's."""
-    return f"spark:{query_id}", batch
+    return WriterName.of_sink(query_id).text, batch
 
 
 def store_for_stream(target: Destination, batch: int, writer: str | None = None, query_id: str | None = None) -> Store:
@@ -184,7 +185,7 @@ def writer_of(options: SinkOptions, query_id: str | None) -> str | None:
     """Return the name under which batches are deduplicated: writerId, else one derived from the query."""
     if options.writer_id is not None or query_id is None:
         return options.writer_id
-    return f"spark:{query_id}"
+    return WriterName.of_sink(query_id).text
 
 
 def query_of(messages: Sequence[WriterCommitMessage | None]) -> tuple[str | None, str | None]:

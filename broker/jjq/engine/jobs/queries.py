@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
@@ -13,9 +12,8 @@ from jjq.catalog.writers import BatchRecord, last_batches
 from jjq.errors import InvalidArgument
 from jjq.history.queries import QueryRecord
 from jjq.history.run_ids import RunId
+from jjq.history.writer_names import WriterName
 from jjq.storage.context import Context
-
-_ONE_OF_SEVERAL = re.compile(r"spark:[^:]+:\d+:")  # writes in foreachBatch are named spark:QUERY:NUMBER:TOPIC
 
 
 @dataclass(frozen=True)
@@ -42,14 +40,14 @@ class QueryWriter:
         info = self.record.info
         if info.name:
             return info.name
-        is_generated = self.writer.startswith(f"spark:{self.query_id}")
+        is_generated = WriterName(self.writer).is_generated_for(self.query_id)
         if is_generated and info.application:
             return info.application
         return self.writer
 
     @property
     def is_in_foreach_batch(self) -> bool:
-        return not self.record.is_sink or _ONE_OF_SEVERAL.match(self.writer) is not None
+        return not self.record.is_sink or WriterName(self.writer).is_numbered_write
 
 
 def load_queries(driver: Driver, reported_progress: Mapping[str, QueryProgress]) -> list[QueryWriter]:

@@ -23,6 +23,7 @@ from jjq.engine.write.repeats import is_same_target
 from jjq.errors import Hint, WriterConflict
 from jjq.history.queries import QueryInfo, QueryRecord, WrittenTopic
 from jjq.history.run_ids import RunId
+from jjq.history.writer_names import WriterName
 from jjq.storage.context import Context
 
 MAX_TARGETS = 1000  # remembered for a query whose rows name their topics
@@ -96,7 +97,8 @@ def resolve(context: Context, open_topic: OpenTopic, request: CommitRequest) -> 
     elif last_commit is not None:
         # A repeat saves its run ID, but the first commit's rows are the ones that count.
         record = last_commit.run.query or replace(record, target_version=None, subscribers=())
-        if writer == f"spark:{query_id}:0:":  # records every plain write with a `topic` column in this micro-batch
+        # This one writer records every plain write with a `topic` column in the micro-batch.
+        if writer == WriterName.of_write(query_id, 0, "").text:
             record = replace(record, info=_with_targets(record.info, run.query.info.targets))
     run_id = str(run._replace(query=record))
     return request._replace(writer=(writer, batch, query_id), run_id=run_id, is_new_batch=is_new)
@@ -122,7 +124,7 @@ def _last_under_former_writer(
     own_micro_batch = -1 if last_commit is None else last_commit.last_micro_batch
     candidates = []
     for record in last_batches(context.catalog.driver, query_id):
-        is_sink = record.query.is_sink or record.writer == f"spark:{query_id}"
+        is_sink = record.query.is_sink or WriterName(record.writer).is_sink_of(query_id)
         # A checkpoint that is behind that writer, or has other offsets, is a copy with a writerId of its own.
         is_same_batch = record.last_micro_batch == micro_batch and record.run.source in ("", run.source)
         is_earlier_batch = own_micro_batch < record.last_micro_batch < micro_batch

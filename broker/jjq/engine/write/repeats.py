@@ -12,6 +12,7 @@ from jjq.engine.resuming.acceptances import is_accepted
 from jjq.engine.resuming.target_history import TargetHistory
 from jjq.errors import Hint, WriterConflict
 from jjq.history.run_ids import RunId
+from jjq.history.writer_names import WriterName
 from jjq.model import Commit
 from jjq.storage.context import Context
 
@@ -42,7 +43,7 @@ def find_renamed_repeat(context: Context, request: CommitRequest) -> Commit | No
     if query_id is None:
         return None
     records = last_batches(context.catalog.driver, query_id)
-    if not writer.startswith(f"spark:{query_id}:"):
+    if not WriterName(writer).is_write_of(query_id):
         own_records = (record for record in records if record.writer == writer)
         has_new_target = any(record.targets and not is_same_target(request, record) for record in own_records)
         if has_new_target and not _is_new_target_accepted(context, request, writer):
@@ -59,7 +60,7 @@ def find_renamed_repeat(context: Context, request: CommitRequest) -> Commit | No
         return None
     # The writers of `write_batches` are `spark:QUERY:NUMBER:TOPIC`, so a renamed topic's batch is under its former name.
     for record in records:
-        differs_only_in_topic = record.writer.split(":")[:3] == writer.split(":")[:3]
+        differs_only_in_topic = WriterName(record.writer).differs_only_in_topic(WriterName(writer))
         if differs_only_in_topic and is_same_target(request, record):
             former_writer = (record.writer, batch, query_id)
             positions = context.catalog.find_batch(*former_writer)

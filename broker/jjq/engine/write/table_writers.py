@@ -12,7 +12,7 @@ import json
 from jjq.access.stage import CommitRequest
 from jjq.catalog.meta_keys import Meta
 from jjq.catalog.writers import REMEMBERED_BATCHES, topic_ids_in
-from jjq.history.run_ids import PER_TABLE
+from jjq.history.writer_names import WriterName
 from jjq.model import TopicRow
 from jjq.storage.context import Context
 
@@ -25,9 +25,10 @@ def resolve(context: Context, request: CommitRequest, draft: str | None = None) 
     if request.writer is None:
         return request
     requested_writer, batch, query_id = request.writer
-    if PER_TABLE not in requested_writer:
+    name = WriterName(requested_writer).table
+    if name is None:
         return request
-    app, _, name = requested_writer.partition(PER_TABLE)
+    app = WriterName(requested_writer).app
     topic = context.catalog.topic(name)
     if topic is None and draft is not None:
         topic = context.catalog.topic(draft)
@@ -40,7 +41,7 @@ def resolve(context: Context, request: CommitRequest, draft: str | None = None) 
 
 
 def _table_writer(app: str, topic: TopicRow) -> str:
-    return f"{app}{PER_TABLE}{topic.table_id}"
+    return WriterName.of_table(app, topic.table_id).text
 
 
 def _is_stored_under_app(context: Context, app: str, batch: int, topic: TopicRow, *, name: str, has_rows: bool) -> bool:
@@ -86,6 +87,7 @@ def _writer_exists(context: Context, writer_id: str) -> bool:
 
 def reset(context: Context, writer_id: str) -> bool:
     """Forgets a writer's batches, and returns whether it had any. An application's name stands for all its tables."""
-    table_writers = [writer.id for writer in context.catalog.writers() if writer.id.startswith(writer_id + PER_TABLE)]
+    names = [WriterName(writer.id) for writer in context.catalog.writers()]
+    table_writers = [name.text for name in names if name.is_table_of(writer_id)]
     outcomes = [context.catalog.drop_writer(name) for name in [*table_writers, writer_id]]
     return any(outcomes)

@@ -32,7 +32,7 @@ _ADAPTER_SETTING = "spark.jjq.formatAdapter"
 # credentials have another prefix, whose word "secret" makes Spark redact them everywhere else.
 _SECRET_PREFIX = "jjq.secret"  # noqa: S105 - a name
 _SECRET_OPTIONS = ("token", "url", "data")
-_INTERPRETER_SETTING = "jjq.interpreter"  # see Interpreter.java
+_INTERPRETER_SETTING = "jjq.interpreter"  # see host/Interpreter.java
 _CREDENTIAL_VARIABLES = ("JJQ_TOKEN", "JJQ_TLS_CA", "JJQ_CLIENT_CERT", "JJQ_CLIENT_KEY")  # of BROKER_OPTIONS
 _MUTABLE_LOADER = "org.apache.spark.util.MutableURLClassLoader"
 

@@ -48,6 +48,8 @@ def test_catalog(version: str) -> None:
         "tests/spark/test_catalog_views.py",
         "tests/spark/test_catalog_writes.py",
         "tests/spark/test_catalog_versions.py",
+        "tests/spark/test_internals.py",
+        "tests/spark/test_catalog_table_class.py",
     ]
     output = python("-m", "pytest", *options, *files, path=(pyspark(version),))
     assert f"Spark {version}" in output

@@ -12,6 +12,7 @@ import pytest
 
 from pyspark_jjq.adapter import jar
 from tests.support.brokers import COMMAND
+from tests.support.java_format import JAVA, formatter_command
 from tests.support.programs import MissingProgram
 from tests.support.service_fixtures import required
 
@@ -24,7 +25,7 @@ def find_javac():
 
 @pytest.mark.slow
 def test_javac_has_no_warning(tmp_path):
-    sources, jars = Path(jar.__file__).with_name("java").iterdir(), Path(pyspark.__file__).with_name("jars")
+    sources, jars = JAVA.rglob("*.java"), Path(pyspark.__file__).with_name("jars")
     # The manifests of Spark's jars name files that it does not ship, which is all that `path` would report.
     options = ["-Xlint:all,-path", "-Werror", "-proc:none", "-J-XX:TieredStopAtLevel=1"]
     done = subprocess.run(
@@ -34,13 +35,23 @@ def test_javac_has_no_warning(tmp_path):
 
 
 @pytest.mark.slow
+def test_sources_are_formatted():
+    done = subprocess.run(
+        [*required(formatter_command), "--dry-run", *JAVA.rglob("*.java")], capture_output=True, text=True
+    )
+    assert (done.returncode, done.stdout, done.stderr) == (0, "", ""), "run python -m tests.support.java_format"
+
+
+@pytest.mark.slow
 def test_the_command_writes_the_jar_without_the_drivers_agents(tmp_path, monkeypatch):
     for variable in ("JAVA_TOOL_OPTIONS", "JDK_JAVA_OPTIONS", "_JAVA_OPTIONS"):
         monkeypatch.setenv(variable, "-javaagent:missing.jar")
     subprocess.run([COMMAND, "spark-jar", "a b.jar"], cwd=tmp_path, check=True)
     assert os.listdir(tmp_path) == ["a b.jar"]
     with zipfile.ZipFile(tmp_path / "a b.jar") as written:
-        assert "jjq/spark/Catalog.class" in written.namelist()
+        # Settings name the first two, and the connector of each release uses the others.
+        names = ("DefaultSource", "spark/Catalog", "spark/Interpreter", "spark/Host")
+        assert {f"jjq/{name}.class" for name in names} <= set(written.namelist())
     failed = subprocess.run([COMMAND, "spark-jar", "missing/a.jar"], cwd=tmp_path, capture_output=True, text=True)
     assert (failed.returncode, len(failed.stderr.splitlines())) == (1, 1)
 

@@ -181,7 +181,7 @@ def test_a_jar_with_another_link_version_gets_advice():
 
 
 def test_the_jar_and_the_host_have_the_same_link_version():
-    java = (Path(adapter.__file__).with_name("java") / "Host.java").read_text()
+    java = (Path(adapter.__file__).with_name("java") / "jjq/spark/host/Host.java").read_text()
     assert (f'LINK_VERSION = "{adapter.LINK_VERSION}"' in java, f'READY = "{READY}"' in java) == (True, True)
 
 
@@ -196,12 +196,12 @@ def test_the_declared_fields_are_those_that_java_sends_and_python_reads():
         key for name, kind in vars(messages).items() if name.endswith("Request") for key in kind.__annotations__
     }
     assert found(r'request\.get\("(\w+)"', "*/*.py") | found(r'"(\w+)" (?:not )?in request\b', "*/*.py") <= declared
-    assert found(r'(?:arguments|request)\.(?:put\w*|set)\("(\w+)"', "adapter/java/*") <= declared
+    assert found(r'(?:arguments|request)\.(?:put\w*|set)\("(\w+)"', "adapter/java/**/*.java") <= declared
     # Java passes these on without naming them.
     from_replies = {"read_at", "removed", "redacted_at", "partitioned_by", "is_first_load", "creates"}
     from_aliases = {"statement_id"}
     from_older_jars = {"partitioned"}
-    assert declared - found(r'"(\w+)"', "adapter/java/*") <= from_replies | from_aliases | from_older_jars
+    assert declared - found(r'"(\w+)"', "adapter/java/**/*.java") <= from_replies | from_aliases | from_older_jars
 
 
 @pytest.mark.parametrize("method", ["schema", "writer", "streamWriter"])

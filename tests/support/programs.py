@@ -38,6 +38,16 @@ def _from_pypi(package: str, prefix: Path) -> None:
     _run(sys.executable, "-m", "pip", "install", "--target", prefix, package)
 
 
+def _from_maven(package: str, prefix: Path) -> None:
+    copy = (
+        "org.apache.maven.plugins:maven-dependency-plugin:3.6.1:copy",
+        "-Dmdep.stripVersion",
+        "-Dmdep.stripClassifier",
+    )
+    prefix.mkdir()
+    _run("mvn", "-B", "-q", *copy, f"-Dartifact={package}", f"-DoutputDirectory={prefix}", cwd=prefix)
+
+
 def _from_debian(package: str, prefix: Path) -> None:
     """Unpack a package and its missing dependencies. Installing it would also start a system service."""
     prefix.mkdir()
@@ -72,6 +82,13 @@ _SOURCES: dict[str, tuple[Callable[[str, Path], None], str, str, str]] = {
     "gevent": (_from_pypi, "gevent==26.9.0", "", "python -m ensurepip"),
     "ipykernel": (_from_pypi, "ipykernel==7.4.0", "", "python -m ensurepip"),
     "nbclient": (_from_pypi, "nbclient==0.11.0", "", "python -m ensurepip"),
+    # Later versions need Java 21.
+    "google-java-format.jar": (
+        _from_maven,
+        "com.google.googlejavaformat:google-java-format:1.28.0:jar:all-deps",
+        "",
+        "apt-get install maven",
+    ),
     "nginx": (_from_debian, "nginx", "usr/sbin", "apt-get install nginx"),
     "azurite-blob": (_from_npm, "azurite", "node_modules/.bin", "npm install --global azurite"),
 }
@@ -91,7 +108,7 @@ def find(program: str) -> Path:
 def cached(program: str) -> Path:
     """Return the cache's copy of a program or library, for when one on PATH may be too old or of another make."""
     install, package, directory, advice = _SOURCES[program]
-    prefix = cache_directory() / re.sub("[=@/]", "-", package).lstrip("-")
+    prefix = cache_directory() / re.sub("[=@/:]", "-", package).lstrip("-")
     if install is _from_pypi:  # a wheel may suit only one version of Python
         prefix = prefix.with_name(f"{sys.implementation.cache_tag}-{prefix.name}")
     try:

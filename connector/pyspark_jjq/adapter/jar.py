@@ -15,8 +15,9 @@ import subprocess
 import sys
 import tempfile
 import zipfile
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from importlib import resources
+from importlib.resources.abc import Traversable
 from pathlib import Path
 from typing import Any
 from urllib.parse import unquote
@@ -29,7 +30,8 @@ from pyspark_jjq.minimum_spark import require_spark_4
 
 # `register` imports this module before it starts the host, so it imports neither jjq nor `versions`, which load Arrow.
 SPARK = tuple(map(int, pyspark.__version__.split(".")[:2]))
-_VERSIONED_BLOCK = re.compile(rb"// since Spark (\d+)\.(\d+).*?// end", re.DOTALL)
+_VERSIONED_IMPORT = re.compile(rb"import [\w.]+; // since Spark (\d+)\.(\d+)")
+_VERSIONED_BLOCK = re.compile(rb"^ *// since Spark (\d+)\.(\d+).*?// end", re.DOTALL | re.MULTILINE)
 CATALOG_ENTRY = "jjq/spark/Catalog.class"  # the jar of every version has it
 # Calls of static interface methods need the class files of Java 8.
 _JANINO = (
@@ -42,13 +44,23 @@ _DRIVER_VARIABLES = ("JAVA_TOOL_OPTIONS", "JDK_JAVA_OPTIONS", "_JAVA_OPTIONS")
 
 
 def sources() -> dict[str, bytes]:
-    """The Java files by name, without the parts for later versions of Spark. The package may be inside a zip file."""
+    """The Java files by path, without the parts for later versions of Spark. The package may be inside a zip file."""
 
     def blank_if_newer(block: re.Match[bytes]) -> bytes:
         return block[0] if (int(block[1]), int(block[2])) <= SPARK else b"\n" * block[0].count(b"\n")
 
-    files = (resources.files("pyspark_jjq.adapter") / "java").iterdir()
-    return {file.name: _VERSIONED_BLOCK.sub(blank_if_newer, file.read_bytes()) for file in files}
+    return {
+        path: _VERSIONED_BLOCK.sub(blank_if_newer, _VERSIONED_IMPORT.sub(blank_if_newer, text))
+        for path, text in _read_files(resources.files("pyspark_jjq.adapter") / "java")
+    }
+
+
+def _read_files(folder: Traversable, prefix: str = "") -> Iterator[tuple[str, bytes]]:
+    for entry in folder.iterdir():
+        if entry.is_dir():
+            yield from _read_files(entry, f"{prefix}{entry.name}/")
+        elif entry.name != "package-info.java":
+            yield prefix + entry.name, entry.read_bytes()
 
 
 def _digest(spark_version: str) -> str:
@@ -71,8 +83,9 @@ def write_jar(target: Path, gateway: Any = None) -> None:
             shutil.copyfile(installed_jar, jar).replace(target)
             return
         for name, text in sources().items():
+            Path(scratch, name).parent.mkdir(parents=True, exist_ok=True)
             Path(scratch, name).write_bytes(text)
-        files = sorted(map(str, Path(scratch).glob("*.java")))
+        files = sorted(map(str, Path(scratch).rglob("*.java")))
         if gateway:
             _compile_in_driver(files, classes, gateway)
         else:

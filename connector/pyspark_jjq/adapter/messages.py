@@ -105,7 +105,7 @@ class WriteRequest(Request, total=False):
     reads: list[Json | None]
     own_reads: list[str | None]
     reads_cache: bool
-    # Its plan; see Plans.java and RowChanges.java:
+    # Its plan; see WriteDescription.java and RowChanges.java:
     command: str
     sql: str | None
     changes_rows: bool

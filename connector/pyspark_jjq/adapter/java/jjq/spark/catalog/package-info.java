@@ -1,0 +1,2 @@
+/** The catalog's tables, views and procedures. */
+package jjq.spark.catalog;

@@ -1,0 +1,2 @@
+/** The tables of format("jjq"). */
+package jjq.spark.format;

@@ -1,0 +1,305 @@
+package jjq.spark.merge;
+
+import com.fasterxml.jackson.databind.JsonNode;
+import com.fasterxml.jackson.databind.node.ArrayNode;
+import com.fasterxml.jackson.databind.node.ObjectNode;
+import java.util.ArrayList;
+import java.util.List;
+import jjq.spark.host.Call;
+import jjq.spark.internals.PlanNodes;
+import jjq.spark.internals.RunningStatement;
+import jjq.spark.read.TopicScan;
+import org.apache.spark.sql.catalyst.expressions.Attribute;
+import org.apache.spark.sql.catalyst.expressions.Cast;
+import org.apache.spark.sql.catalyst.expressions.EqualNullSafe;
+import org.apache.spark.sql.catalyst.expressions.EqualTo;
+import org.apache.spark.sql.catalyst.expressions.EvalMode;
+import org.apache.spark.sql.catalyst.expressions.Expression;
+import org.apache.spark.sql.catalyst.expressions.NamedExpression;
+import org.apache.spark.sql.catalyst.plans.logical.Join;
+import org.apache.spark.sql.catalyst.plans.logical.LocalRelation$;
+import org.apache.spark.sql.catalyst.plans.logical.LogicalPlan;
+import org.apache.spark.sql.catalyst.plans.logical.Project;
+import org.apache.spark.sql.catalyst.plans.logical.Repartition;
+import org.apache.spark.sql.connector.read.Scan;
+import org.apache.spark.sql.execution.datasources.v2.DataSourceV2ScanRelation;
+import org.apache.spark.sql.internal.SQLConf;
+import org.apache.spark.sql.types.IntegralType;
+import org.apache.spark.sql.types.StructType;
+import scala.Option;
+
+/**
+ * The join of a MERGE's source and target. Its keys are the target's columns that ON equates with
+ * the source's values.
+ */
+final class MergeJoin {
+  final TopicScan scan;
+  final Join join;
+  final MergeSource source;
+  private final int targetSide;
+  private final LogicalPlan relation; // the leaf with that scan
+  private final JsonNode rules; // see describe_target in merges.py
+  private final List<Object> sourceColumns; // followed by the computed keys
+  private final List<Object> conditions = new ArrayList<Object>();
+  private final List<Object> keyExpressions = new ArrayList<Object>();
+  private final ArrayNode nullSafeNames = Call.JSON.createArrayNode();
+  private StructType keySchema = new StructType();
+
+  @SuppressWarnings("cast")
+  private MergeJoin(Join join, int targetSide, DataSourceV2ScanRelation relation) {
+    this.join = join;
+    this.targetSide = targetSide;
+    this.relation = relation;
+    scan = (TopicScan) relation.scan();
+    rules = new Call("merge_target", scan.request()).answer();
+    Expression onClause = (Expression) join.condition().get();
+    source = new MergeSource(PlanNodes.child(join, 1 - targetSide), onClause.references());
+    sourceColumns = new ArrayList<Object>(PlanNodes.list(source.savedPlan.output()));
+    for (Object condition : PlanNodes.conjuncts(onClause)) {
+      conditions.add(takeKey((Expression) condition));
+    }
+  }
+
+  /**
+   * Finds the joins in which one side scans the written table, and loses its rows without a match.
+   */
+  static List<Object> findAll(LogicalPlan plan, LogicalPlan table) {
+    List<Object> joins = new ArrayList<Object>();
+    String[] droppingTypes = {"Inner|RightOuter", "Inner|LeftAnti"}; // by side
+    for (int side = 0; side < 2; side++) {
+      boolean dropsRows =
+          PlanNodes.isJoin(plan, droppingTypes[side]) && ((Join) plan).condition().isDefined();
+      DataSourceV2ScanRelation relation =
+          dropsRows ? targetRelation(PlanNodes.child(plan, side), table) : null;
+      if (relation != null) {
+        joins.add(new MergeJoin((Join) plan, side, relation));
+        return joins;
+      }
+    }
+    for (Object child : PlanNodes.list(plan.children())) {
+      joins.addAll(findAll((LogicalPlan) child, table));
+    }
+    return joins;
+  }
+
+  /**
+   * Spark applies a rule until the plan stays the same, so this ignores a scan that the rule has
+   * already replaced.
+   */
+  private static DataSourceV2ScanRelation targetRelation(LogicalPlan plan, LogicalPlan table) {
+    if (CopiedFilters.isFilterStep(plan)) {
+      return targetRelation(PlanNodes.child(plan, 0), table);
+    }
+    Object scan =
+        plan instanceof DataSourceV2ScanRelation
+            ? (Object) ((DataSourceV2ScanRelation) plan).scan()
+            : null;
+    if (!(scan instanceof TopicScan) || ((TopicScan) scan).hasMergeNote()) {
+      return null;
+    }
+    return PlanNodes.reads(plan, table) ? (DataSourceV2ScanRelation) plan : null;
+  }
+
+  /**
+   * Records the condition's key, if it has one, and returns the condition that the rebuilt join
+   * tests.
+   */
+  private Expression takeKey(Expression condition) {
+    if (!(condition instanceof EqualTo || condition instanceof EqualNullSafe)) {
+      return condition;
+    }
+    Object[] operands = PlanNodes.list(condition.children()).toArray();
+    for (int i = 0; i < 2; i++) {
+      Attribute column = keyColumn((Expression) operands[i]);
+      if (column != null && isSourceValue((Expression) operands[1 - i])) {
+        operands[1 - i] = savedColumn((Expression) operands[1 - i]);
+        addKey(column, (Expression) operands[1 - i], condition instanceof EqualNullSafe);
+        return (Expression) PlanNodes.withChildren(condition, operands);
+      }
+    }
+    return condition;
+  }
+
+  /**
+   * Returns the target's column that an operand is, perhaps as a wider integer. Returns null if it
+   * cannot be a new key.
+   */
+  @SuppressWarnings("cast")
+  private Attribute keyColumn(Expression operand) {
+    if (operand instanceof Cast && operand.dataType() instanceof IntegralType) {
+      Expression child = (Expression) operand.children().apply(0);
+      boolean isWidened =
+          child.dataType() instanceof IntegralType
+              && Cast.canUpCast(child.dataType(), operand.dataType());
+      return isWidened ? keyColumn(child) : null;
+    }
+    for (Object output : PlanNodes.list(relation.output())) {
+      Attribute column = (Attribute) output; // it has the table's spelling of the name
+      if (operand instanceof Attribute && ((Attribute) operand).exprId().equals(column.exprId())) {
+        return isComparable(column.name()) && !hasKey(column.name()) ? column : null;
+      }
+    }
+    return null;
+  }
+
+  private boolean isComparable(String name) {
+    for (JsonNode comparableName : rules.get("comparable")) {
+      if (comparableName.asText().equals(name)) {
+        return true;
+      }
+    }
+    return false;
+  }
+
+  private boolean isSourceValue(Expression operand) {
+    return !operand.references().isEmpty()
+        && operand.references().subsetOf(source.plan.outputSet());
+  }
+
+  /** A computed key is saved with its row, so that the join cannot get another value from a UDF. */
+  private Expression savedColumn(Expression value) {
+    if (value instanceof Attribute) {
+      return value;
+    }
+    NamedExpression column = PlanNodes.alias(value, "__merge_key_" + keyExpressions.size());
+    sourceColumns.add(column);
+    return (Expression) column.toAttribute();
+  }
+
+  /** A value that does not fit the column matches no row, and becomes null. */
+  private void addKey(Attribute column, Expression value, boolean isNullSafe) {
+    keyExpressions.add(
+        new Cast(value, ((Expression) column).dataType(), Option.apply("UTC"), EvalMode.TRY()));
+    keySchema = keySchema.add(column.name(), ((Expression) column).dataType());
+    if (isNullSafe) {
+      nullSafeNames.add(column.name());
+    }
+  }
+
+  private boolean hasKey(String name) {
+    return keySchema.getFieldIndex(name).isDefined();
+  }
+
+  int conditionCount() {
+    return conditions.size();
+  }
+
+  boolean hasKeys() {
+    return !keyExpressions.isEmpty();
+  }
+
+  List<Object> keyExpressions() {
+    return keyExpressions;
+  }
+
+  StructType keySchema() {
+    return keySchema;
+  }
+
+  long maxKeys() {
+    return rules.get("max_keys").asLong();
+  }
+
+  ObjectNode request() {
+    ObjectNode request = scan.request();
+    request.set("null_safe", nullSafeNames);
+    return request;
+  }
+
+  LogicalPlan sourceWithKeys() {
+    return new Project(PlanNodes.seq(sourceColumns), source.savedPlan);
+  }
+
+  private LogicalPlan target() {
+    return PlanNodes.child(join, targetSide);
+  }
+
+  boolean hasCopiedFilters() {
+    return CopiedFilters.remove(target(), relation, true) != target();
+  }
+
+  /**
+   * Pushing a join down can move a source's constant from ON to the target, where it would pass for
+   * a copy.
+   */
+  boolean hasDoubtfulCopies() {
+    return hasCopiedFilters() && CopiedFilters.hasComputedConstant(target());
+  }
+
+  /**
+   * Whether the rest of the statement may share a step with the source, which saving it would run a
+   * second time.
+   */
+  boolean sharesSource(LogicalPlan statement) {
+    LogicalPlan placeholder = LocalRelation$.MODULE$.apply(new StructType());
+    return source.maySharePlanWith(PlanNodes.substitute(statement, join, placeholder));
+  }
+
+  /**
+   * Whether this join has only a part of the source, which another part may prune or share a step
+   * with.
+   */
+  boolean needsRestOfSource(LogicalPlan statement) {
+    boolean isPartial =
+        statement.collectLeaves().size() > ((LogicalPlan) join).collectLeaves().size();
+    return isPartial && (source.hasPruning() || sharesSource(statement));
+  }
+
+  /**
+   * Whether Spark can broadcast the target, and so prune the source or read a large one without a
+   * shuffle.
+   */
+  boolean gainsFromBroadcast() {
+    // Spark adds a hint if it must check that each of the target's rows has at most one match.
+    if (!join.hint().isEmpty()) {
+      return false;
+    }
+    long maxBytes = SQLConf.get().autoBroadcastJoinThreshold();
+    boolean isCostlyToSave =
+        MergeSource.isPrunedBy(source.plan, relation) || source.knownInputBytes() > maxBytes;
+    return isCostlyToSave && target().stats().sizeInBytes().doubleValue() <= maxBytes;
+  }
+
+  /** Says how the target may be read, while the source's keys are unknown. */
+  String describeMethods() {
+    boolean hasWholeKey = rules.get("key").size() > 0;
+    for (JsonNode name : rules.get("key")) {
+      hasWholeKey &= hasKey(name.asText());
+    }
+    return describe(hasWholeKey ? "lookup or filter" : "filter");
+  }
+
+  String describe(String method) {
+    return method + " by " + String.join(", ", (CharSequence[]) keySchema.fieldNames());
+  }
+
+  /** Returns the join without a saved source. Its plan shows a note. */
+  LogicalPlan withNote(String note) {
+    LogicalPlan target =
+        RunningStatement.isWriting() ? CopiedFilters.remove(target(), relation, true) : target();
+    target = withScan(target, scan.withMergeNote(note));
+    Object[] sides = new Object[2];
+    sides[targetSide] = target;
+    sides[1 - targetSide] = source.prunedBy(target, relation);
+    return (LogicalPlan) PlanNodes.withChildren(join, sides);
+  }
+
+  /** Returns the join of the saved source with another scan of the target. */
+  LogicalPlan rebuild(LogicalPlan savedSource, Scan targetScan, boolean inOneTask) {
+    Object[] sides = new Object[2];
+    sides[targetSide] = withScan(CopiedFilters.remove(target(), relation, false), targetScan);
+    sides[1 - targetSide] = savedSource;
+    for (int side = 0; inOneTask && side < 2; side++) {
+      sides[side] = new Repartition(1, false, (LogicalPlan) sides[side]);
+    }
+    Object newJoin =
+        PlanNodes.replace(join, join.condition(), Option.apply(PlanNodes.allOf(conditions)));
+    List<Object> columns = source.deferredColumns.compute(PlanNodes.list(join.output()));
+    return new Project(
+        PlanNodes.seq(columns), (LogicalPlan) PlanNodes.withChildren(newJoin, sides));
+  }
+
+  private LogicalPlan withScan(LogicalPlan target, Scan newScan) {
+    return PlanNodes.substitute(target, relation, PlanNodes.replace(relation, scan, newScan));
+  }
+}

@@ -1,0 +1,2 @@
+/** The source and sink of real-time mode. */
+package jjq.spark.realtime;

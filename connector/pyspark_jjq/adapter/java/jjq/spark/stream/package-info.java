@@ -1,0 +1,2 @@
+/** Streaming reads in micro-batches. */
+package jjq.spark.stream;

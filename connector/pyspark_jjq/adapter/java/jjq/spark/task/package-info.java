@@ -1,0 +1,2 @@
+/** The tasks on executors, which move Arrow batches between Spark and Python. */
+package jjq.spark.task;

@@ -3,15 +3,16 @@
 import fnmatch
 import functools
 import re
+from pathlib import Path
 from typing import NamedTuple
 
 import pytest
 
 from pyspark_jjq import register_catalog
 from pyspark_jjq.versions import SPARK
-from tests.support.installs import ROOT
 from tests.support.java_format import JAVA
 
+ROOT = Path(__file__).resolve().parents[2]
 INTERNALS = JAVA / "jjq/spark/internals"
 RUNTIME = "execution.streaming.runtime" if SPARK >= (4, 1) else "execution.streaming"
 QUERY = f"{RUNTIME}.MicroBatchExecution"

@@ -32,7 +32,12 @@ def test_statement_keeps_properties_and_partition_columns(spark, store):
 @pytest.mark.skipif(SPARK < (4, 1), reason="Spark 4.0 parses no constraints")
 def test_primary_key_declares_the_key(spark, store):
     spark.sql("CREATE TABLE jjq.a (id INT PRIMARY KEY, n INT DEFAULT 3)")
-    spark.sql("CREATE OR REPLACE TABLE jjq.b (id INT, `the day` DATE, PRIMARY KEY (`the day`, id))")
+    definition = "TABLE jjq.b (id INT, `the day` DATE, PRIMARY KEY (`the day`, id))"
+    if SPARK < (4, 2):  # its REPLACE passes on only the NOT NULL of the key's columns
+        refused(spark, f"CREATE OR REPLACE {definition}", "TBLPROPERTIES")
+        spark.sql(f"CREATE {definition}")
+    else:
+        spark.sql(f"CREATE OR REPLACE {definition}")
     spark.sql("ALTER TABLE jjq.log ADD CONSTRAINT pk PRIMARY KEY (id)")
     assert [store.topic(name).key for name in ("a", "b", "log")] == [("id",), ("the day", "id"), ("id",)]
     spark.sql("INSERT INTO jjq.a (id) VALUES (1), (1)")

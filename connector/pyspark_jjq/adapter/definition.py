@@ -125,7 +125,8 @@ def _convert_column(field: StructField, key: Collection[str]) -> StructField:
         return StructType([field]).toNullable()[0]
     if _forbids_nulls(field.dataType) or not (field.nullable or field.name.lower() in key):
         raise InvalidArgument(
-            f"column {field.name!r} has NOT NULL, which a topic enforces only for its key; make it nullable"
+            f"column {field.name!r} has NOT NULL, which a topic enforces only for its key; make it nullable, or "
+            "declare the key with TBLPROPERTIES (key …)"
         )
     if isinstance(field.dataType, CharType | VarcharType):  # Spark enforces the length that this metadata declares
         length_metadata = {LENGTH_KEY: field.dataType.simpleString()}

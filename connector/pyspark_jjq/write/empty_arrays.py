@@ -1,4 +1,4 @@
-"""Repairs the empty arrays of Arrow's Java library before version 19, which Spark 4.0 uses.
+"""Repairs the empty arrays of Arrow's Java library before version 19, which Spark 4.0 and 4.1 use.
 
 That library gives an empty array no offsets, as for the maps in an ARRAY<MAP> column of nulls. PyArrow reads the first
 offset all the same when it measures or copies the column, which can crash the process.

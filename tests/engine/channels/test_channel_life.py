@@ -2,12 +2,15 @@
 
 # ruff: noqa: F811 - fixtures are imported by their names
 
+import errno
+import itertools
 import os
 import time
 
 import pytest
 
 import jjq
+from jjq.system import files
 from tests.support.channels import SECOND, Clock, Consumer, clock, consumer, die, not_before, store, topic, values  # noqa: F401
 from tests.support.messages import mentioning, mentions
 
@@ -113,6 +116,67 @@ def test_deleting_the_topic_deletes_its_channels(consumer: Consumer, store: jjq.
     assert store.channels() == []
     store.create_topic("letters")
     assert store.channel("letters", "work", create=True).receive() == []
+
+
+def interrupt_join(patch: pytest.MonkeyPatch, directory, step: int, interrupt) -> list[str]:
+    """Call `interrupt` before the `step`th operation on a channel's files. The result lists the operations so far."""
+    operations: list[str] = []
+
+    def intercept(name: str) -> None:
+        operation = getattr(files, name)
+
+        def call(path, *arguments, **options):
+            if directory in (path, path.parent):
+                operations.append(name)
+                if len(operations) == step:
+                    interrupt()
+            return operation(path, *arguments, **options)
+
+        patch.setattr(files, name, call)
+
+    for name in ("make_dirs", "open_lock", "create"):
+        intercept(name)
+    return operations
+
+
+@pytest.mark.parametrize(("deleted", "error_class"), [("channel", jjq.ChannelNotFound), ("topic", jjq.TopicDeleted)])
+def test_deletion_at_any_step_of_a_join_is_reported_and_leaves_no_files(
+    store: jjq.Store, deleted: str, error_class: type[jjq.JjqError]
+) -> None:
+    for step in itertools.count(1):
+        name = f"topic-{step}"
+        store.create_topic(name).push(b"a")
+        channel = store.channel(name, "work", create=True)
+        directory = store.path / "channels" / str(channel.id)
+
+        def delete(name: str = name) -> None:
+            if deleted == "topic":
+                store.delete_topic(name)
+            else:
+                store.delete_channel(name, "work")
+
+        with pytest.MonkeyPatch.context() as patch:
+            operations = interrupt_join(patch, directory, step, delete)
+            try:
+                deliveries = channel.receive()
+            except error_class:
+                assert not directory.exists()
+                continue
+        assert len(operations) < step
+        assert values(deliveries) == [b"a"]
+        break
+    assert step > 4  # the directory, the notification file, the consumer's lock and the watch lock
+
+
+def test_missing_files_of_a_live_channel_are_a_store_error(consumer: Consumer, store: jjq.Store) -> None:
+    work = consumer()
+    directory = store.path / "channels" / str(work.id)
+    with pytest.MonkeyPatch.context() as patch:
+        interrupt_join(patch, directory, 2, directory.rmdir)
+        with pytest.raises(jjq.StoreError) as raised:
+            work.receive()
+    assert raised.value.details["errno"] == errno.ENOENT
+    assert values(work.receive()) == [b"a"]
 
 
 def test_closing_requeues_in_flight_deliveries_immediately(consumer: Consumer) -> None:

@@ -8,6 +8,7 @@ exception at any point in it.
 from __future__ import annotations
 
 import copy
+import errno
 import functools
 import math
 import threading
@@ -25,7 +26,7 @@ from jjq.catalog.channel_requests import ChannelRequest, FinishRequest
 from jjq.engine.channels.dispatch_state import DispatchState
 from jjq.engine.channels.leaser import ChannelConsumer, ChannelLeaser, Dispatch, Receive
 from jjq.engine.channels.open_channels import open_channels
-from jjq.errors import JjqError
+from jjq.errors import ChannelNotFound, JjqError, StoreError, TopicDeleted
 from jjq.model import ChannelRow
 from jjq.storage.context import Context
 from jjq.storage.coordinator import WatchLock
@@ -34,6 +35,7 @@ from jjq.storage.tailing.tail_cache import Wait
 STANDBY_S = 0.9  # a process that is not watching the channel checks it this often, in case the watching one has frozen
 ACK_DELAY_S = 0.02  # how long an acknowledgement without a reply waits for a transaction that it can share
 _DISPATCH_RECEIVES = 64  # the most that one transaction serves
+_VANISHED_DIRECTORY_ERRNOS = (errno.ENOENT, errno.EEXIST)  # `Path.mkdir` raises the second if it loses the race
 
 
 class ChannelOwner:
@@ -165,9 +167,22 @@ class ChannelOwner:
     def register(self, consumer: ChannelConsumer) -> None:
         """Adds a consumer to the catalog. The caller holds `dispatch_lock`."""
         self.leaser.admit(consumer.topic, consumer.row)
-        consumer._register()
-        if self._watch_lock is None:
-            self._watch_lock = self._context.coordinator.watch_lock(self._id, _weak_callback(self._on_watch_acquired))
+        try:
+            self._join_channel(consumer)
+        except (ChannelNotFound, TopicDeleted):
+            self._context.coordinator.forget_channel(self._id)  # the join may have created its files again
+            raise
+
+    def _join_channel(self, consumer: ChannelConsumer) -> None:
+        coordinator = self._context.coordinator
+        try:
+            consumer._register()
+            if self._watch_lock is None:
+                self._watch_lock = coordinator.watch_lock(self._id, _weak_callback(self._on_watch_acquired))
+        except StoreError as error:
+            if error.details.get("errno") in _VANISHED_DIRECTORY_ERRNOS:
+                self._context.catalog.channel_state(consumer.row).row()  # raises if the channel has just been deleted
+            raise
 
     # Scheduling
 

@@ -6,6 +6,8 @@ import pyarrow as pa
 import pytest
 from pyspark.errors import AnalysisException, StreamingQueryException
 
+import jjq
+from pyspark_jjq import Table, lookup
 from pyspark_jjq.auto_merge import AUTO_MERGE
 from pyspark_jjq.versions import SPARK
 from tests.support.spark_catalog import ANN, BOB, CY, await_rows, refused, rows, store, stored
@@ -14,6 +16,12 @@ from tests.support.spark_warnings import jjq_warnings
 __all__ = ["jjq_warnings", "store"]
 pytestmark = pytest.mark.spark
 ADD_KEY = "ALTER TABLE jjq.log SET TBLPROPERTIES (key 'id')"
+
+
+def advised_statement(message: object) -> str:
+    """Return the ALTER TABLE in a message, with `id` for its key."""
+    statement = re.search(r"ALTER TABLE .*?\)", str(message))[0]
+    return statement.replace("CATALOG", "jjq").replace("COLUMN", "id")
 
 
 def test_statement_keeps_properties_and_partition_columns(spark, store):
@@ -91,7 +99,7 @@ def test_repeated_costly_merges_advise_a_key_once(spark, store, jjq_warnings):
     for _ in range(2):
         merge("`big-table`", condition)
     (warning,) = jjq_warnings()
-    spark.sql(re.search("ALTER TABLE .*", warning)[0])
+    spark.sql(advised_statement(warning))
     assert store.topic("big-table").key == ("id", "site")
 
 
@@ -100,10 +108,44 @@ def test_advice_about_properties_and_retention_adds_the_key(spark, store, jjq_wa
     spark.sql(f"CREATE TABLE jjq.shop.t TBLPROPERTIES ({properties}) AS SELECT 1 id, 2 n")
     spark.sql("UPDATE jjq.shop.t SET n = 3")
     (warning,) = jjq_warnings()
-    statement = re.search("ALTER TABLE .*", warning)[0].replace("CATALOG", "jjq").replace("COLUMN", "id")
+    statement = advised_statement(warning)
     refused(spark, statement, "retention 'none'")
     spark.sql(statement.replace(")", ", retention 'none')"))
     assert store.topic("shop.t").get(1) == {"id": 1, "n": 3}
+
+
+def test_lookup_works_after_the_advised_statement(spark, store):
+    ids = spark.range(2, 3)
+    with pytest.raises(jjq.InvalidArgument) as refusal:
+        lookup(ids, "log", "id", path=str(store.path))
+    spark.sql(advised_statement(refusal.value))
+    assert lookup(ids, "log", "id", path=str(store.path)).collect() == [BOB]
+
+
+def test_update_mode_works_after_the_advised_statement(spark, store, tmp_path):
+    spark.sql("CREATE TABLE jjq.totals (id BIGINT, count BIGINT)")
+    counts = spark.readStream.table("jjq.log").groupBy("id").count()
+    writer = counts.writeStream.outputMode("update").trigger(availableNow=True)
+    writer.option("checkpointLocation", str(tmp_path / "checkpoint"))
+    with pytest.raises(StreamingQueryException) as refusal:
+        writer.toTable("jjq.totals").awaitTermination()
+    spark.sql(advised_statement(refusal.value))
+    writer.toTable("jjq.totals").awaitTermination()
+    store.topic("log").push({"id": 2, "name": "Bo"})
+    writer.toTable("jjq.totals").awaitTermination()
+    assert stored(store, "totals") == [(1, 1), (2, 2), (3, 1)]
+
+
+def test_vacuum_is_quiet_after_the_advised_statements(spark, store, jjq_warnings):
+    table = Table.forName(spark, "jjq.log")
+    for _ in ("key", "history"):
+        table.vacuum(168)
+        spark.sql(advised_statement(jjq_warnings()[-1]))
+    warnings = jjq_warnings()
+    table.vacuum(168)
+    assert jjq_warnings() == warnings
+    assert store.topic("log").config.history_us == 168 * 3_600_000_000
+    assert stored(store, "log") == [ANN, BOB, CY]
 
 
 @pytest.mark.parametrize("asked_by", ["option", "session"])

@@ -105,7 +105,7 @@ class WriteRequest(Request, total=False):
     reads: list[Json | None]
     own_reads: list[str | None]
     reads_cache: bool
-    # Its plan; see WriteDescription.java and RowChanges.java:
+    # From the statement's plan; see WriteDescription.java and RowChanges.java:
     command: str
     sql: str | None
     changes_rows: bool

@@ -47,7 +47,7 @@ def _find(request: CatalogRequest, topic: Topic) -> str:
 
 
 def _count_merged_rows(store: Store, topic: Topic, statement_id: str) -> list[int] | None:
-    """Return the rows that a statement has inserted, updated and deleted, or None if the broker stores no counts."""
+    """Return how many rows a statement has inserted, updated and deleted, or None if the broker stores no counts."""
     if not store.backend.features().version_details:
         return None
     for details in topic.version_details(statement_id=statement_id).values():

@@ -33,15 +33,15 @@ public final class PlanNodes {
 
   /** All nodes of a plan with its subqueries, or of an expression. */
   public static List<Object> nodes(Object root) {
-    List<Object> found = new ArrayList<Object>();
-    found.add(root);
-    for (int i = 0; i < found.size(); i++) {
-      found.addAll(list(((TreeNode<?>) found.get(i)).children()));
-      if (found.get(i) instanceof LogicalPlan) {
-        found.addAll(list(((LogicalPlan) found.get(i)).subqueries()));
+    List<Object> nodes = new ArrayList<Object>();
+    nodes.add(root);
+    for (int i = 0; i < nodes.size(); i++) {
+      nodes.addAll(list(((TreeNode<?>) nodes.get(i)).children()));
+      if (nodes.get(i) instanceof LogicalPlan) {
+        nodes.addAll(list(((LogicalPlan) nodes.get(i)).subqueries()));
       }
     }
-    return found;
+    return nodes;
   }
 
   public static List<?> list(scala.collection.Seq<?> values) {

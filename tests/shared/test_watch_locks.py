@@ -78,8 +78,14 @@ def test_statements_of_a_job_do_not_grow_with_the_pool(shared, topic, monkeypatc
         woken.clear()
         count = len(done)
         topic.push(b"job")
-        wait_until(lambda: len(done) > count and is_idle())
+        wait_until(lambda: len(done) > count)
+        wait_until(is_acknowledged)
+        wait_until(is_idle)
         return len(statements), len(woken)
+
+    def is_acknowledged():
+        """A worker waits for its next job before it has acknowledged the last one."""
+        return not shared.sql("SELECT 1 FROM channel_leases")
 
     def is_idle():
         return all(map(is_queued, channels)) and not any(each._owner._acks for each in channels)

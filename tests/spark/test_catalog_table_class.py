@@ -94,6 +94,28 @@ def test_updates_and_deletes_take_text_and_columns(spark, store, name):
     assert [version.operation for version in store.topic(name).versions(5)] == ["delete"] * 3 + ["update"] * 2
 
 
+@either_table
+@pytest.mark.parametrize("condition", ["", " ", "-- id = 1", "/* id = 1 */", ";"])
+def test_condition_without_an_expression_changes_nothing(spark, store, name, condition):
+    table = Table.forName(spark, f"jjq.{name}")
+    with pytest.raises(ParseException):
+        table.delete(condition)
+    with pytest.raises(ParseException):
+        table.update(condition, {"name": "'x'"})
+    assert stored(store, name) == [ANN, BOB, CY]
+
+
+@pytest.mark.parametrize(
+    ("condition", "remaining_ids"),
+    [("flag", [2, 3]), ("(flag)", [2, 3]), ("NOT flag", [1, 3]), ("id = 2 OR flag IS NULL", [1]), ("NULL", [1, 2, 3])],
+)
+def test_delete_takes_any_form_of_condition(spark, store, condition, remaining_ids):
+    spark.sql("CREATE TABLE jjq.t AS SELECT * FROM VALUES (1, true), (2, false), (3, NULL) AS (id, flag)")
+    table = Table.forName(spark, "jjq.t")
+    table.delete(condition)
+    assert sorted(row.id for row in table.toDF().collect()) == remaining_ids
+
+
 def test_columns_of_the_table_frame_mean_the_target(spark, store):
     table = Table.forName(spark, "jjq.users")
     target = table.toDF()

@@ -120,7 +120,10 @@ class Table:
             self._run_sql(f"DELETE FROM {self._target.sql}", condition)
 
     def _run_sql(self, statement: str, condition: Expression | None) -> None:
-        self._name.spark.sql(statement if condition is None else f"{statement} WHERE {condition}")
+        if condition is not None:
+            # Without `true AND`, Spark reads the WHERE of a blank condition as the table's alias, and deletes every row.
+            statement = f"{statement} WHERE true AND {condition}"
+        self._name.spark.sql(statement)
 
     def _run_as_merge(self, clause: Clause, condition: Expression | None) -> None:
         """Run an update or delete with Columns, which SQL cannot take, as a merge whose source has one row.

@@ -122,6 +122,24 @@ def test_lookup_works_after_the_advised_statement(spark, store):
     assert lookup(ids, "log", "id", path=str(store.path)).collect() == [BOB]
 
 
+def test_key_option_works_after_the_advised_statement(spark, store):
+    writer = spark.createDataFrame([(1, "Anna")], "id BIGINT, name STRING").write.format("jjq").mode("append")
+    writer.options(topic="log", key="id")
+    with pytest.raises(AnalysisException, match="InvalidArgument") as refusal:
+        writer.save(str(store.path))
+    spark.sql(advised_statement(refusal.value))
+    writer.save(str(store.path))
+    assert stored(store, "log") == [(1, "Anna"), BOB, CY]
+
+
+def test_changes_of_a_table_that_gained_a_key_fill_a_new_copy(spark, store, tmp_path):
+    spark.sql(ADD_KEY)
+    spark.sql("DELETE FROM jjq.log WHERE id = 2")
+    writer = spark.readStream.table("jjq.changes.log").writeStream.trigger(availableNow=True)
+    writer.toTable("jjq.changes.copy", checkpointLocation=str(tmp_path / "checkpoint")).awaitTermination()
+    assert stored(store, "copy") == [ANN, CY]
+
+
 def test_update_mode_works_after_the_advised_statement(spark, store, tmp_path):
     spark.sql("CREATE TABLE jjq.totals (id BIGINT, count BIGINT)")
     counts = spark.readStream.table("jjq.log").groupBy("id").count()

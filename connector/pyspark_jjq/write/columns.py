@@ -25,7 +25,7 @@ from pyspark.sql.types import (
 )
 
 from jjq import InvalidArgument, SchemaMismatch
-from jjq.integration import is_reserved, match_names
+from jjq.integration import is_reserved, match_names, topic_key_statement
 from pyspark_jjq.options.parse import SinkOptions
 from pyspark_jjq.options.values import suggest_name
 
@@ -112,10 +112,8 @@ def check_declared_key(options: SinkOptions, key: Sequence[str], names: Sequence
     declaration = f"the key {', '.join(key)}" if key else "no declared key"
     subject = f"topic {options.topic!r} has {declaration}"
     if options.key is not None and match_names(options.key, key) != list(key):
-        raise InvalidArgument(
-            f"key is {', '.join(options.key)}, but {subject}, which cannot change; remove the option or write to a "
-            "new topic"
-        )
+        advice = "write to a new topic" if key else f"run {topic_key_statement(str(options.topic))}"
+        raise InvalidArgument(f"key is {', '.join(options.key)}, but {subject}; remove the option or {advice}")
     if key and options.key_column is not None and match_names([options.key_column], key) != list(key):
         raise InvalidArgument(f"keyColumn is {options.key_column!r}, but {subject}; remove the option")
     if missing_names := [name for name in key if name not in match_names(names, key)]:

@@ -115,11 +115,19 @@ class DirectoryHousekeeping:
         """Completes interrupted deletions, so that rebuilding the catalog does not restore those topics."""
         for key in self._catalog.garbage():
             if layout.TOPIC_PATH.fullmatch(key) and not in_use(self._catalog, key):
-                path = self._root / key / layout.TOPIC_FILE
-                body = layout.read_json(path)
-                if body is not None and not body.get("deleted"):
-                    layout.write_json(path, body | {"deleted": True})
-                    self._report.topic_files += 1
+                self._mark_deleted(self._root / key)
+
+    def _mark_deleted(self, directory: Path) -> None:
+        path = directory / layout.TOPIC_FILE
+        body = layout.read_json(path)
+        if body is None or body.get("deleted"):
+            return
+        with contextlib.ExitStack() as held:
+            # A running deletion writes the same file, and holds every partition's lock until it has done so.
+            with contextlib.suppress(TopicDeleted):  # the partition's directory is gone, so no deletion is running
+                held.enter_context(self._logs[directory.name, 0].exclusive_lock())
+            layout.write_json(path, body | {"deleted": True})
+        self._report.topic_files += 1
 
     def _erase_transaction_records(self) -> None:
         """Erases the old pages of the catalog if it has been used for Kafka transactions.

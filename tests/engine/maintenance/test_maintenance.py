@@ -5,6 +5,7 @@ import json
 import os
 import sqlite3
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -378,6 +379,24 @@ def test_a_topic_deleted_by_a_process_that_died_at_once_is_marked_as_deleted(
         with pytest.raises(jjq.StoreError):
             store.delete_topic("t")
     assert store.maintain().topic_files == 1
+    assert json.loads((topic.directory(0).parent / "topic.json").read_text())["deleted"]
+
+
+def test_deletion_and_maintenance_take_turns_to_mark_a_topic(store: jjq.Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    topic = store.create_topic("t")
+    real_replace = files.replace
+    runs = []
+
+    def maintain_before_the_rename(source: Path, target: Path) -> None:
+        if target.name == "topic.json" and not runs:
+            runs.append(pool.submit(other_store.maintain))
+            wait(runs, timeout=0.5)  # it ends only if it does not wait for the deletion
+        real_replace(source, target)
+
+    with jjq.open(store.path, maintenance=False) as other_store, ThreadPoolExecutor(1) as pool:
+        monkeypatch.setattr(files, "replace", maintain_before_the_rename)
+        store.delete_topic("t")
+        assert runs[0].result().errors == []
     assert json.loads((topic.directory(0).parent / "topic.json").read_text())["deleted"]
 
 

@@ -1,4 +1,4 @@
-"""Saving a MERGE's source never changes its rows, runs it more often, or makes it read more."""
+"""Saving a MERGE's source never changes its rows or makes it read more. It runs again only after an error."""
 
 import random
 import uuid
@@ -10,6 +10,7 @@ from pyspark.errors import PySparkException, PythonException
 from pyspark.sql import Observation
 from pyspark.sql import functions as f
 
+from pyspark_jjq.versions import SPARK
 from tests.support.merges import (
     ADAPTIVE,
     CLAUSES,
@@ -17,16 +18,19 @@ from tests.support.merges import (
     SCHEMA,
     SETTING,
     TRACED_SOURCES,
+    UDF_CONDITIONS,
     Trace,
     outcome,
     random_merge,
     random_rows,
     run_merge,
+    shuffled_bytes,
     with_setting,
 )
 from tests.support.spark_catalog import ANN, BOB, CY, UPSERT, plan, store, stored
+from tests.support.spark_warnings import jjq_warnings
 
-__all__ = ["store"]
+__all__ = ["jjq_warnings", "store"]
 
 either_clause = pytest.mark.parametrize("clauses", [UPSERT, INSERT_ONLY], ids=["upsert", "insert"])
 
@@ -50,27 +54,87 @@ def distinct_rows(generator, count):
     return rows.set_column(0, "id", pa.array([-1, *generator.sample(range(30), count - 1)], pa.int32()))
 
 
+def measured_outcome(spark, store, trace, statement, name):
+    """Return a statement's error and rows, the calls of its UDF, and the bytes that it has shuffled."""
+    earlier_bytes = shuffled_bytes(spark)
+    _, result = outcome(spark, store, statement, name)
+    return result, trace.take(), shuffled_bytes(spark) - earlier_bytes
+
+
 @pytest.mark.sampled(len(TRACED_SOURCES), each="shape")
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("shape", TRACED_SOURCES)
-def test_generated_merge_gives_sparks_rows_and_runs_its_source_no_more_often(spark, store, trace, shape, seed):
+def test_generated_merge_gives_sparks_rows_at_no_greater_cost(spark, store, trace, shape, seed):
     generator = random.Random(f"{shape} {seed}")
-    old_rows = distinct_rows(generator, 20)
-    for name in ("fast", "plain"):
-        store.create_topic(name, schema=SCHEMA, key="id" if seed % 2 else None).push_table(old_rows)
+    store.create_topic("old", schema=SCHEMA).push_table(distinct_rows(generator, 20))
     store.create_topic("source", schema=SCHEMA).push_table(distinct_rows(generator, 8))
+    region_type = generator.choice(["STRING", "CHAR(5)"]) if SPARK >= (4, 1) else "STRING"  # 4.0 cannot merge CHAR
+    key = ", key 'id'" if seed % 2 else ""
+    for name in ("fast", "plain"):
+        columns = f"id INT, region {region_type}, day DATE, total BIGINT"
+        spark.sql(f"CREATE TABLE jjq.{name} ({columns}) TBLPROPERTIES (partitions 2{key})")
+        spark.sql(f"INSERT INTO jjq.{name} SELECT * FROM jjq.old")
     source = TRACED_SOURCES[shape]
     statements = [f"MERGE INTO {{}} t USING ({source.format('jjq.source')}) s ON t.id = s.id {INSERT_ONLY}"]
-    if "error" not in shape:  # with other clauses, Spark's own plan may fail on a value that the rule never needs
+    has_error = "error" in shape
+    if not has_error:  # with other clauses, Spark's own plan may fail on a value that the rule never needs
         statements.append(random_merge(generator, ["id"], "jjq.source", [source], CLAUSES[:4]))
+        udf_terms = [generator.choice(UDF_CONDITIONS)]
+        statements.append(random_merge(generator, ["id"], "jjq.source", [source], CLAUSES[:4], udf_terms))
     with with_setting(spark, ADAPTIVE, seed >= 2):
         for statement in statements:
-            _, fast_result = outcome(spark, store, statement, "fast")
-            fast_calls = trace.take()
+            fast_result, fast_calls, fast_bytes = measured_outcome(spark, store, trace, statement, "fast")
             with with_setting(spark, SETTING, False):
-                _, plain_result = outcome(spark, store, statement, "plain")
+                plain_result, plain_calls, plain_bytes = measured_outcome(spark, store, trace, statement, "plain")
             assert fast_result == plain_result, statement
-            assert Counter() < fast_calls <= trace.take(), statement
+            if not has_error:
+                assert Counter() < fast_calls <= plain_calls, statement
+            assert fast_bytes <= 2 * plain_bytes + 4096, statement  # other joins shuffle a few more of these small rows
+
+
+@pytest.mark.skipif(SPARK < (4, 1), reason="Spark 4.0 cannot merge into a table with a CHAR column")
+def test_udf_of_a_char_column_in_on_decides_the_match(spark, store, trace):
+    spark.sql("CREATE TABLE jjq.t (id BIGINT, country CHAR(2))")
+    spark.sql("INSERT INTO jjq.t VALUES (0, 'D'), (1, 'US'), (2, 'F'), (3, 'US')")
+    condition = "t.id = s.id AND is_short(t.country)"
+    statement = f"MERGE INTO jjq.t t USING (FROM range(4)) s ON {condition} WHEN MATCHED THEN DELETE"
+    assert run_merge(spark, statement) == "filter"
+    assert stored(store, "t") == [(1, "US"), (3, "US")]
+
+
+@either_clause
+def test_union_of_structs_with_different_field_names(spark, store, trace, clauses):
+    spark.sql("CREATE TABLE jjq.t (id BIGINT, pair STRUCT<a: BIGINT>)")
+    spark.sql("INSERT INTO jjq.t VALUES (-1, NULL)")
+    source = (
+        "SELECT traced(id) AS id, named_struct('a', id * 10) AS pair FROM range(2) "
+        "UNION ALL SELECT id, named_struct('b', id * 20) FROM range(2, 3)"
+    )
+    spark.sql(f"MERGE INTO jjq.t t USING ({source}) s ON t.id = s.id {clauses}")
+    assert stored(store, "t") == [(-1, None), (0, {"a": 0}), (1, {"a": 10}), (2, {"a": 40})]
+
+
+def test_wide_inputs_of_a_column_are_not_shuffled(spark, store, trace, tmp_path):
+    body = "concat_ws('', transform(sequence(1, 80), n -> sha2(concat(id, '-', n), 512))) AS body"
+    spark.range(200).selectExpr("id", body).write.parquet(str(tmp_path / "documents"))
+    source = f"SELECT traced(id) AS id, string(length(body)) AS name FROM parquet.`{tmp_path}/documents`"
+    earlier_bytes = shuffled_bytes(spark)
+    with with_setting(spark, "spark.sql.autoBroadcastJoinThreshold", -1):
+        spark.sql(f"MERGE INTO jjq.users t USING ({source}) s ON t.id = s.id {UPSERT}")
+    assert 0 < shuffled_bytes(spark) - earlier_bytes < 50_000  # the documents have 2 MB
+    assert stored(store) == [(number, "10240") for number in range(200)]
+
+
+def test_edits_of_a_table_without_a_key_stay_in_order_if_the_statement_is_optimised_again(spark, store, trace):
+    table = store.create_topic("t", schema={"id": int, "name": str}, partitions=2)
+    for partition in range(2):
+        table.push_many([{"id": number, "name": "old"} for number in range(partition, 100, 2)], partition=partition)
+    source = "SELECT * FROM (SELECT /*+ REPARTITION(4) */ id, 'new' AS name FROM range(50, 100)) WHERE traced(id) > 0"
+    result = spark.sql(
+        f"MERGE INTO jjq.t t USING ({source}) s ON t.id = s.id WHEN MATCHED THEN UPDATE SET name = s.name"
+    )
+    assert "Sort [_partition" in plan(result)
+    assert stored(store, "t") == [(number, "old" if number < 50 else "new") for number in range(100)]
 
 
 @pytest.mark.sampled(3, each="variant")
@@ -166,41 +230,70 @@ def test_source_whose_python_udf_fails_does_not_run_again(spark, store, trace):
     assert trace.take() == {"0": 1}
 
 
-@pytest.mark.sampled(2, each="error")
-@either_clause
-@pytest.mark.parametrize("error", ["raise_error('bad row')", "1 DIV (id - 4)"], ids=["raised", "division"])
-def test_source_with_a_udf_does_not_run_again_after_an_error_in_its_key(spark, store, trace, clauses, error):
-    source = f"SELECT IF(id = 4, {error}, id) AS id, string(traced(id)) AS name FROM range(4, 5) WHERE traced(-id) < 0"
+def test_python_error_in_a_row_that_only_an_inferred_filter_drops_does_not_fail_the_statement(spark, store):
+    spark.udf.register("is_positive", lambda number: number > 0, "boolean")  # it fails for a null
+    store.create_topic("ids", schema={"id": int}).push_many([{"id": None}, {"id": 1}])
+    source = "SELECT id FROM jjq.ids WHERE is_positive(id)"
+    assert run_merge(spark, f"MERGE INTO jjq.users t USING ({source}) s ON t.id = s.id WHEN MATCHED THEN DELETE")
+    assert stored(store) == [BOB, CY]
+
+
+def insert_with_skipped_error(spark, name="'new'", source="range(3, 5)"):
+    """Insert the ID 4. The table has the ID 3, so Spark's own plan never needs that row's failing value."""
+    rows = f"SELECT id, IF(id < 4, raise_error('known'), {name}) AS name FROM {source}"
+    return run_merge(spark, f"MERGE INTO jjq.users t USING ({rows}) s ON t.id = s.id {INSERT_ONLY}")
+
+
+def test_source_with_a_udf_runs_again_after_an_error_with_a_warning(spark, store, trace, jjq_warnings):
+    assert insert_with_skipped_error(spark, "string(traced(id + int(rand())))") == "full scan"
+    assert stored(store) == [ANN, BOB, CY, (4, "4")]
+    assert len(jjq_warnings()) == 1
+
+
+def test_source_without_users_functions_runs_again_quietly(spark, store, jjq_warnings):
+    assert insert_with_skipped_error(spark, source="(SELECT id FROM range(3, 5) WHERE uuid() <> '')") == "full scan"
+    assert stored(store) == [ANN, BOB, CY, (4, "new")]
+    assert not jjq_warnings()
+
+
+def test_source_with_an_rdd_runs_again_after_an_error_with_a_warning(spark, store, jjq_warnings):
+    spark.createDataFrame(spark.sparkContext.parallelize([(3,), (4,)]), "id long").createOrReplaceTempView("ids")
+    assert insert_with_skipped_error(spark, source="ids") == "full scan"
+    assert stored(store) == [ANN, BOB, CY, (4, "new")]
+    assert len(jjq_warnings()) == 1
+
+
+def test_source_with_a_nondeterministic_udf_fails_after_an_error(spark, store, tmp_path):
+    def claim(number):
+        (tmp_path / f"claimed-{number}").mkdir()  # fails the second time
+        return "new"
+
+    spark.udf.register("claim", f.udf(claim).asNondeterministic())
     with pytest.raises(PySparkException) as raised:
-        spark.sql(f"MERGE INTO jjq.users t USING ({source}) s ON t.id = s.id {clauses}")
-    assert raised.value.getCondition() in ("USER_RAISED_EXCEPTION", "DIVIDE_BY_ZERO")
-    assert trace.take()["-4"] == 1
+        insert_with_skipped_error(spark, "claim(id)")
+    assert raised.value.getCondition() == "USER_RAISED_EXCEPTION"
     assert stored(store) == [ANN, BOB, CY]
 
 
-def test_udf_of_a_stream_runs_once_although_its_merge_skips_an_error(spark, store, trace, tmp_path):
+@pytest.mark.parametrize("is_deterministic", [True, False])
+def test_udf_of_a_stream_decides_whether_its_merge_runs_again(spark, store, tmp_path, jjq_warnings, is_deterministic):
     def merge(rows, _):
         rows.createOrReplaceTempView("changes")
-        source = "SELECT id, IF(id < 4, raise_error('known'), name) AS name FROM changes"
-        rows.sparkSession.sql(f"MERGE INTO jjq.users t USING ({source}) s ON t.id = s.id {INSERT_ONLY}")
+        insert_with_skipped_error(rows.sparkSession, "name", "changes")
 
-    stream = spark.readStream.table("jjq.log").selectExpr("traced(id + 1) AS id", "name").writeStream
+    next_id = f.udf(lambda number: number + 1, "long")
+    if not is_deterministic:
+        next_id = next_id.asNondeterministic()
+    stream = spark.readStream.table("jjq.log").select(next_id("id").alias("id"), "name").writeStream
     query = stream.foreachBatch(merge).trigger(availableNow=True).start(checkpointLocation=str(tmp_path / "checkpoint"))
-    query.awaitTermination()
-    assert trace.take() == {"2": 1, "3": 1, "4": 1}
-    assert stored(store) == [ANN, BOB, CY, (4, "Cy")]
-
-
-def test_function_of_an_rdd_runs_once_although_its_merge_fails(spark, store, tmp_path):
-    def claim(row):
-        (tmp_path / f"claimed-{row[0]}").mkdir()  # fails the second time
-        return row
-
-    spark.createDataFrame(spark.sparkContext.parallelize([(4,)]).map(claim), "id long").createOrReplaceTempView("ids")
-    source = "SELECT id, IF(id = 4, raise_error('bad row'), 'new') AS name FROM ids"
-    with pytest.raises(PySparkException) as raised:
-        spark.sql(f"MERGE INTO jjq.users t USING ({source}) s ON t.id = s.id {UPSERT}")
-    assert raised.value.getCondition() == "USER_RAISED_EXCEPTION"
+    if is_deterministic:
+        query.awaitTermination()
+        assert stored(store) == [ANN, BOB, CY, (4, "Cy")]
+        assert len(jjq_warnings()) == 1
+    else:
+        with pytest.raises(PySparkException, match="USER_RAISED_EXCEPTION"):
+            query.awaitTermination()
+        assert stored(store) == [ANN, BOB, CY]
 
 
 @pytest.mark.parametrize("aggregates", [False, True])
@@ -234,10 +327,11 @@ def test_small_table_prunes_the_partitions_of_its_source(spark, store, trace, pa
 
 
 @pytest.mark.parametrize("key", ["p.cents", "u.id"])
-def test_insert_keeps_the_pruning_within_its_source(spark, store, trace, payments, key):
+@pytest.mark.parametrize("condition", ["true", "u.id < (SELECT max(id) FROM jjq.log)"], ids=["plain", "subquery"])
+def test_insert_keeps_the_pruning_within_its_source(spark, store, trace, payments, key, condition):
     store.create_topic("paid", schema={"id": int, "name": str}).push({"id": -1, "name": ""})
     source = f"SELECT {key} AS id, u.name FROM payments p JOIN jjq.users u ON p.id = u.id WHERE u.name = 'Bob'"
-    spark.sql(f"MERGE INTO jjq.paid t USING ({source}) s ON t.id = s.id {INSERT_ONLY}")
+    spark.sql(f"MERGE INTO jjq.paid t USING ({source} AND {condition}) s ON t.id = s.id {INSERT_ONLY}")
     assert trace.take() == {"20": 1}
     assert stored(store, "paid") == [(-1, ""), (20 if key == "p.cents" else 2, "Bob")]
 

@@ -126,7 +126,7 @@ def test_subquery_under_or_in_a_merge_and_an_insert(spark, store):
 
 
 def test_spark_refuses_a_subquery_in_the_conditions(spark, store):
-    """The rule drops the subqueries on the target's side, so none of them may be the user's."""
+    """The rule assumes that a subquery on the target's side comes from the source."""
     for ending in ("AND t.id IN (SELECT 1) WHEN MATCHED THEN DELETE", "WHEN MATCHED AND t.id > (SELECT 1) THEN DELETE"):
         with pytest.raises(PySparkException) as raised:
             spark.sql(f"MERGE INTO jjq.users t USING jjq.log s ON t.id = s.id {ending}")

@@ -74,7 +74,17 @@ TRACED_SOURCES = {
     "skipped_error_after_subquery": f"{_FAILING_SUMS} WHERE id IN (SELECT id FROM {{0}}) AND traced(id) < 99 GROUP BY id",
     "skipped_error_with_subquery": "SELECT id, region, day, (SELECT max(total) FROM {0}) DIV (id + 1) AS total "
     "FROM {0} WHERE traced(id) < 99",
+    # Each row's total comes from 10 KB of text that cannot be compressed.
+    "wide_input": "SELECT id, region, day, traced(total) + length(body) AS total FROM (SELECT /*+ COALESCE(1) */ *, "
+    "concat_ws('', transform(sequence(1, 80), n -> sha2(concat(id, '-', n), 512))) AS body FROM {0})",
+    "union_of_unlike_types": "SELECT id, region, day, pair.a + traced(total) AS total FROM "
+    "(SELECT *, named_struct('a', total) AS pair FROM {0} UNION ALL "
+    "SELECT CAST(id + 30 AS SMALLINT), region, day, CAST(total AS INT), named_struct('b', id + 1L) FROM {0})",
+    "udf_after_union": "SELECT id, region, day, traced(total) AS total FROM "
+    "(SELECT * FROM {0} WHERE id < 15 UNION ALL SELECT id, region, day, total + 100 FROM {0} WHERE id >= 15)",
 }
+# The UDF `is_short` is not traced, because the rows that reach a UDF in ON depend on the join's method.
+UDF_CONDITIONS = ["is_short(t.region)", "is_short(s.region)", "is_short(t.region) AND NOT is_short(string(s.total))"]
 
 
 class Trace:
@@ -90,6 +100,7 @@ class Trace:
             return number
 
         spark.udf.register("traced", record, "long")
+        spark.udf.register("is_short", lambda text: len((text or "").strip()) < 2, "boolean")
 
     def take(self) -> Counter:
         """Return how often the UDF has got each value since the last call."""
@@ -115,13 +126,13 @@ def random_rows(generator: random.Random, count: int, not_null=()) -> pa.Table:
 
 
 def random_merge(
-    generator: random.Random, key: list[str] | None, source_table: str, sources=SOURCES, clauses=CLAUSES
+    generator: random.Random, key: list[str] | None, source_table: str, sources=SOURCES, clauses=CLAUSES, terms=()
 ) -> str:
     """Return a statement with a placeholder for its target."""
     names = key
     if key is None or generator.random() < 0.25:
         names = generator.choice([["id"], ["id", "day"], ["region", "id", "day"]])
-    terms = [generator.choice(CONDITIONS[name]) for name in names]
+    terms = [*terms, *(generator.choice(CONDITIONS[name]) for name in names)]
     if generator.random() < 0.25:
         terms.append(generator.choice(FURTHER_CONDITIONS))
     source = generator.choice(sources).format(source_table)
@@ -135,6 +146,14 @@ def with_setting(spark, name: str, value):
         yield
     finally:
         spark.conf.unset(name)
+
+
+def shuffled_bytes(spark) -> int:
+    """Return how much the application has written to shuffles so far."""
+    context = spark.sparkContext._jsc.sc()
+    context.listenerBus().waitUntilEmpty()
+    executors = spark._jvm.scala.jdk.javaapi.CollectionConverters.asJava(context.statusStore().executorList(True))
+    return sum(executor.totalShuffleWrite() for executor in executors)
 
 
 def method_in(plan_text: str) -> str | None:

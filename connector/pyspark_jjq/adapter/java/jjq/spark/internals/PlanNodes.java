@@ -5,16 +5,13 @@ import java.util.Arrays;
 import java.util.List;
 import org.apache.spark.sql.catalyst.expressions.Alias;
 import org.apache.spark.sql.catalyst.expressions.And;
-import org.apache.spark.sql.catalyst.expressions.ExprId;
 import org.apache.spark.sql.catalyst.expressions.Expression;
 import org.apache.spark.sql.catalyst.expressions.Literal;
 import org.apache.spark.sql.catalyst.expressions.NamedExpression;
-import org.apache.spark.sql.catalyst.expressions.UserDefinedExpression;
 import org.apache.spark.sql.catalyst.plans.logical.Join;
 import org.apache.spark.sql.catalyst.plans.logical.LogicalPlan;
 import org.apache.spark.sql.catalyst.plans.logical.V2WriteCommand;
 import org.apache.spark.sql.catalyst.trees.TreeNode;
-import org.apache.spark.sql.types.DataType;
 import scala.Option;
 import scala.Product;
 import scala.collection.immutable.Seq;
@@ -65,15 +62,6 @@ public final class PlanNodes {
       expressions.addAll(nodes(expression));
     }
     return expressions;
-  }
-
-  public static boolean includesUdf(List<Object> expressions) {
-    for (Object expression : expressions) {
-      if (expression instanceof UserDefinedExpression) {
-        return true;
-      }
-    }
-    return false;
   }
 
   /**
@@ -169,14 +157,6 @@ public final class PlanNodes {
   }
 
   public static NamedExpression alias(Expression value, String name) {
-    return alias(value, name, NamedExpression.newExprId());
-  }
-
-  public static NamedExpression alias(Expression value, String name, ExprId id) {
-    return new Alias(value, name, id, NOTHING, Option.empty(), NOTHING);
-  }
-
-  public static Expression nullOf(Object dataType) {
-    return new Literal(null, (DataType) dataType);
+    return new Alias(value, name, NamedExpression.newExprId(), NOTHING, Option.empty(), NOTHING);
   }
 }

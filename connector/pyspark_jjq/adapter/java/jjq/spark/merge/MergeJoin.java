@@ -7,7 +7,6 @@ import java.util.ArrayList;
 import java.util.List;
 import jjq.spark.host.Call;
 import jjq.spark.internals.PlanNodes;
-import jjq.spark.internals.RunningStatement;
 import jjq.spark.read.TopicScan;
 import org.apache.spark.sql.catalyst.expressions.Attribute;
 import org.apache.spark.sql.catalyst.expressions.Cast;
@@ -16,6 +15,8 @@ import org.apache.spark.sql.catalyst.expressions.EqualTo;
 import org.apache.spark.sql.catalyst.expressions.EvalMode;
 import org.apache.spark.sql.catalyst.expressions.Expression;
 import org.apache.spark.sql.catalyst.expressions.NamedExpression;
+import org.apache.spark.sql.catalyst.plans.logical.BaseEvalPython;
+import org.apache.spark.sql.catalyst.plans.logical.Filter;
 import org.apache.spark.sql.catalyst.plans.logical.Join;
 import org.apache.spark.sql.catalyst.plans.logical.LocalRelation$;
 import org.apache.spark.sql.catalyst.plans.logical.LogicalPlan;
@@ -33,6 +34,9 @@ import scala.Option;
  * the source's values.
  */
 final class MergeJoin {
+  // What Spark makes of IN and EXISTS.
+  private static final String SUBQUERY_JOINS = "LeftSemi|LeftAnti|ExistenceJoin.*";
+
   final TopicScan scan;
   final Join join;
   final MergeSource source;
@@ -52,10 +56,9 @@ final class MergeJoin {
     this.relation = relation;
     scan = (TopicScan) relation.scan();
     rules = new Call("merge_target", scan.request()).answer();
-    Expression onClause = (Expression) join.condition().get();
-    source = new MergeSource(PlanNodes.child(join, 1 - targetSide), onClause.references());
-    sourceColumns = new ArrayList<Object>(PlanNodes.list(source.savedPlan.output()));
-    for (Object condition : PlanNodes.conjuncts(onClause)) {
+    source = new MergeSource(PlanNodes.child(join, 1 - targetSide));
+    sourceColumns = new ArrayList<Object>(PlanNodes.list(source.plan.output()));
+    for (Object condition : PlanNodes.conjuncts((Expression) join.condition().get())) {
       conditions.add(takeKey((Expression) condition));
     }
   }
@@ -84,10 +87,11 @@ final class MergeJoin {
 
   /**
    * Spark applies a rule until the plan stays the same, so this ignores a scan that the rule has
-   * already replaced.
+   * already handled.
    */
   private static DataSourceV2ScanRelation targetRelation(LogicalPlan plan, LogicalPlan table) {
-    if (CopiedFilters.isFilterStep(plan)) {
+    boolean addsColumns = plan instanceof Project || plan instanceof BaseEvalPython;
+    if (addsColumns || plan instanceof Filter || PlanNodes.isJoin(plan, SUBQUERY_JOINS)) {
       return targetRelation(PlanNodes.child(plan, 0), table);
     }
     Object scan =
@@ -180,10 +184,6 @@ final class MergeJoin {
     return keySchema.getFieldIndex(name).isDefined();
   }
 
-  int conditionCount() {
-    return conditions.size();
-  }
-
   boolean hasKeys() {
     return !keyExpressions.isEmpty();
   }
@@ -207,23 +207,25 @@ final class MergeJoin {
   }
 
   LogicalPlan sourceWithKeys() {
-    return new Project(PlanNodes.seq(sourceColumns), source.savedPlan);
+    return new Project(PlanNodes.seq(sourceColumns), source.plan);
   }
 
   private LogicalPlan target() {
     return PlanNodes.child(join, targetSide);
   }
 
-  boolean hasCopiedFilters() {
-    return CopiedFilters.remove(target(), relation, true) != target();
+  boolean targetCallsUdf() {
+    return !MergeSource.udfsOf(target()).isEmpty();
   }
 
-  /**
-   * Pushing a join down can move a source's constant from ON to the target, where it would pass for
-   * a copy.
-   */
-  boolean hasDoubtfulCopies() {
-    return hasCopiedFilters() && CopiedFilters.hasComputedConstant(target());
+  /** Spark allows no subquery in ON, so this one comes from the source. */
+  boolean targetHasSubquery() {
+    return !target().subqueriesAll().isEmpty() || PlanNodes.has(target(), "Join");
+  }
+
+  /** Returns the rest of the statement, which can only be inspected. */
+  LogicalPlan removeFrom(LogicalPlan statement) {
+    return PlanNodes.substitute(statement, join, LocalRelation$.MODULE$.apply(new StructType()));
   }
 
   /**
@@ -231,8 +233,7 @@ final class MergeJoin {
    * second time.
    */
   boolean sharesSource(LogicalPlan statement) {
-    LogicalPlan placeholder = LocalRelation$.MODULE$.apply(new StructType());
-    return source.maySharePlanWith(PlanNodes.substitute(statement, join, placeholder));
+    return source.maySharePlanWith(removeFrom(statement));
   }
 
   /**
@@ -273,33 +274,19 @@ final class MergeJoin {
     return method + " by " + String.join(", ", (CharSequence[]) keySchema.fieldNames());
   }
 
-  /** Returns the join without a saved source. Its plan shows a note. */
-  LogicalPlan withNote(String note) {
-    LogicalPlan target =
-        RunningStatement.isWriting() ? CopiedFilters.remove(target(), relation, true) : target();
-    target = withScan(target, scan.withMergeNote(note));
-    Object[] sides = new Object[2];
-    sides[targetSide] = target;
-    sides[1 - targetSide] = source.prunedBy(target, relation);
-    return (LogicalPlan) PlanNodes.withChildren(join, sides);
-  }
-
   /** Returns the join of the saved source with another scan of the target. */
   LogicalPlan rebuild(LogicalPlan savedSource, Scan targetScan, boolean inOneTask) {
     Object[] sides = new Object[2];
-    sides[targetSide] = withScan(CopiedFilters.remove(target(), relation, false), targetScan);
+    Object newRelation = PlanNodes.replace(relation, scan, targetScan);
+    sides[targetSide] = PlanNodes.substitute(target(), relation, newRelation);
     sides[1 - targetSide] = savedSource;
     for (int side = 0; inOneTask && side < 2; side++) {
       sides[side] = new Repartition(1, false, (LogicalPlan) sides[side]);
     }
     Object newJoin =
         PlanNodes.replace(join, join.condition(), Option.apply(PlanNodes.allOf(conditions)));
-    List<Object> columns = source.deferredColumns.compute(PlanNodes.list(join.output()));
     return new Project(
-        PlanNodes.seq(columns), (LogicalPlan) PlanNodes.withChildren(newJoin, sides));
-  }
-
-  private LogicalPlan withScan(LogicalPlan target, Scan newScan) {
-    return PlanNodes.substitute(target, relation, PlanNodes.replace(relation, scan, newScan));
+        PlanNodes.seq(PlanNodes.list(join.output())),
+        (LogicalPlan) PlanNodes.withChildren(newJoin, sides));
   }
 }

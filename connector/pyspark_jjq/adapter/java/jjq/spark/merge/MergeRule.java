@@ -15,6 +15,7 @@ import org.apache.spark.sql.catalyst.plans.logical.WithCTE;
 import org.apache.spark.sql.catalyst.rules.Rule;
 import org.apache.spark.sql.catalyst.trees.TreeNode;
 import org.apache.spark.sql.classic.SparkSession;
+import org.apache.spark.sql.connector.write.Write;
 import org.apache.spark.sql.execution.SparkPlan;
 import org.apache.spark.sql.internal.SQLConf;
 import org.apache.spark.unsafe.Platform;
@@ -26,8 +27,8 @@ import scala.Option;
  *
  * <p>It fixes the statement's read point, runs the source and saves its rows, and gives their keys
  * to Python. The join then reads the saved rows and a {@link MergeScan}. It still tests the whole
- * condition, so the scan may return extra rows. Where saving the source would cost more or change
- * what it does, the rule only removes the {@link CopiedFilters}.
+ * condition, so the scan may return extra rows. Any shape for which saving the source would cost
+ * more, or change what it does, keeps Spark's plan.
  */
 @SuppressWarnings({"rawtypes", "unchecked"}) // Janino generates no bridge for Rule<LogicalPlan>
 public final class MergeRule extends Rule {
@@ -65,140 +66,87 @@ public final class MergeRule extends Rule {
   public TreeNode apply(TreeNode plan) {
     // Spark puts merged subqueries above the command.
     Object command = plan instanceof WithCTE ? (Object) ((WithCTE) plan).plan() : (Object) plan;
-    TopicWrite write = command instanceof V2WriteCommand ? writeOf(command) : null;
-    if (write == null) {
+    Write write = command instanceof V2WriteCommand ? writeOf(command) : null;
+    if (write == null || !PlanNodes.readsTarget((V2WriteCommand) command) || !isEnabled()) {
       return plan;
     }
-    LogicalPlan table = (LogicalPlan) ((V2WriteCommand) command).table();
-    if (!PlanNodes.readsTarget((V2WriteCommand) command) || !isEnabled()) {
+    MergePlan sparksPlan = new MergePlan((LogicalPlan) plan, (LogicalPlan) command, write, "");
+    if (sparksPlan.joins.isEmpty()) {
       return plan;
     }
-    return rewrite((LogicalPlan) plan, (LogicalPlan) command, table, write);
-  }
-
-  private static LogicalPlan rewrite(
-      LogicalPlan plan, LogicalPlan command, LogicalPlan table, TopicWrite write) {
-    List<Object> joins = MergeJoin.findAll(plan, table);
-    if (joins.isEmpty()) {
-      return plan;
-    }
-    MergeJoin firstJoin = (MergeJoin) joins.get(0);
-    boolean onlyInserts = PlanNodes.isJoin(firstJoin.join, "LeftAnti");
     if (!RunningStatement.isWriting()) { // as for EXPLAIN
-      String reason = reasonToScan(plan, firstJoin, onlyInserts && splitsSharedStep(plan, joins));
-      return withNotes(
-          plan, joins, reason == null ? firstJoin.describeMethods() : FULL_SCAN + reason);
+      String reason = reasonToScan(sparksPlan, sparksPlan.join(0));
+      return sparksPlan.withNote(
+          reason == null ? sparksPlan.join(0).describeMethods() : FULL_SCAN + reason);
     }
-    return onlyInserts
-        ? rewriteInsert(plan, command, table, joins, write)
-        : limitEach(plan, joins, write);
+    boolean changesRows = write instanceof RowChangesWrite;
+    return rewrite(sparksPlan, changesRows ? ((RowChangesWrite) write).write : (TopicWrite) write);
   }
 
-  /**
-   * Spark pushes the join of a MERGE that only inserts into its source. This chooses whether to
-   * undo that.
-   */
-  private static LogicalPlan rewriteInsert(
-      LogicalPlan plan,
-      LogicalPlan command,
-      LogicalPlan table,
-      List<Object> joins,
-      TopicWrite write) {
-    boolean hasCopies = false;
-    boolean hasDoubtfulCopies = false;
-    for (Object join : joins) {
-      hasCopies |= ((MergeJoin) join).hasCopiedFilters();
-      hasDoubtfulCopies |= ((MergeJoin) join).hasDoubtfulCopies();
+  private static LogicalPlan rewrite(MergePlan sparksPlan, TopicWrite write) {
+    MergePlan plan = sparksPlan.withoutCopiedFilters();
+    if (plan.isSplit() && !plan.prunesByInserts()) {
+      MergePlan wholePlan = plan.withWholeSource();
+      String reason =
+          wholePlan.joins.size() == 1 ? reasonToScan(wholePlan, wholePlan.join(0)) : INSEPARABLE;
+      if (reason != null) {
+        return plan.withNote(FULL_SCAN + reason);
+      }
+      // The whole source would also call a later UDF for the rows that are not inserted.
+      if (!plan.callsUdfAfterJoins() || wholePlan.join(0).source.repeatsUdf()) {
+        plan = wholePlan;
+      }
     }
-    boolean prunesSource = MergeSource.isPrunedBy(plan, table);
-    if (prunesSource && !hasCopies) {
-      // The join's result prunes another input of the source, which any change of its plan would
-      // prevent.
-      return plan;
-    }
-    boolean isSplit = joins.size() > 1 || ((MergeJoin) joins.get(0)).needsRestOfSource(plan);
-    if (!prunesSource && !hasDoubtfulCopies && !isSplit) {
-      return limitEach(plan, joins, write);
-    }
-    LogicalPlan wholePlan = WholeSource.replan(command);
-    List<Object> wholeJoins = MergeJoin.findAll(wholePlan, table);
-    boolean needsWholePlan =
-        prunesSource || (hasDoubtfulCopies && !WholeSource.keepsConditions(joins, wholeJoins));
     try {
-      if (wholeJoins.size() != 1) {
-        throw new FullScan(INSEPARABLE);
-      }
-      MergeJoin wholeJoin = (MergeJoin) wholeJoins.get(0);
-      // The whole source could fail on a row that Spark's plan drops early, and then could not run
-      // again.
-      boolean risksError =
-          wholeJoin.source.mustRunOnce() && WholeSource.hasStepAboveJoin(command, joins, table);
-      if (risksError && !needsWholePlan && !wholeJoin.source.repeatsStep()) {
-        return limitEach(plan, joins, write);
-      }
-      return PlanNodes.substitute(
-          wholePlan,
-          wholeJoin.join,
-          limit(wholePlan, wholeJoin, write, splitsSharedStep(plan, joins)));
-    } catch (FullScan scan) {
-      String note = FULL_SCAN + scan.getMessage();
-      return needsWholePlan ? withNotes(wholePlan, wholeJoins, note) : withNotes(plan, joins, note);
+      return limitEachJoin(plan, write);
+    } catch (SourceFailure failure) {
+      checkMayRunAgain(plan, failure.getCause(), plan != sparksPlan);
+      return sparksPlan.withNote(FULL_SCAN + "a row of the source has an error");
     }
-  }
-
-  private static LogicalPlan limitEach(LogicalPlan plan, List<Object> joins, TopicWrite write) {
-    LogicalPlan newPlan = plan;
-    for (Object element : joins) {
-      MergeJoin join = (MergeJoin) element;
-      LogicalPlan newJoin;
-      try {
-        newJoin = limit(plan, join, write, false);
-      } catch (FullScan scan) {
-        newJoin = join.withNote(FULL_SCAN + scan.getMessage());
-      }
-      newPlan = PlanNodes.substitute(newPlan, join.join, newJoin);
-    }
-    return newPlan;
   }
 
   /**
-   * Whether Spark has pushed the join into a step that the source uses twice, and may therefore run
-   * twice.
+   * Raises the source's error, unless it concerns a value that Spark's own plan may never need.
+   * That plan calls Python's functions for the same rows, unless the statement was optimised again.
    */
-  private static boolean splitsSharedStep(LogicalPlan plan, List<Object> joins) {
-    for (Object join : joins) {
-      if (((MergeJoin) join).sharesSource(plan)) {
-        return true;
-      }
+  private static void checkMayRunAgain(MergePlan plan, Throwable error, boolean isReplanned) {
+    String sqlState =
+        error instanceof SparkThrowable ? ((SparkThrowable) error).getSqlState() : null;
+    boolean mayRunAgain = sqlState != null && sqlState.matches(VALUE_ERRORS);
+    if (error instanceof PythonException) {
+      mayRunAgain = isReplanned;
     }
-    return false;
-  }
-
-  private static LogicalPlan withNotes(LogicalPlan plan, List<Object> joins, String note) {
-    LogicalPlan notedPlan = plan;
-    for (Object join : joins) {
-      notedPlan =
-          PlanNodes.substitute(
-              notedPlan, ((MergeJoin) join).join, ((MergeJoin) join).withNote(note));
+    boolean mayCallUserCode = false;
+    for (int i = 0; i < plan.joins.size(); i++) {
+      mayRunAgain &= !plan.join(i).source.hasNondeterministicUdf();
+      mayCallUserCode |= plan.join(i).source.mayCallUserCode();
     }
-    return notedPlan;
+    if (!mayRunAgain) {
+      Platform.throwException(error); // unchanged, although Scala does not declare it
+    }
+    if (mayCallUserCode) {
+      LoggerFactory.getLogger("jjq.spark")
+          .warn(
+              "the source of this MERGE runs again with its UDFs and RDDs, because Spark may not"
+                  + " need the row that had an error. To avoid that, filter the row out, or use a"
+                  + " function such as try_divide. To fail instead, mark a UDF of the source with"
+                  + " asNondeterministic()");
+    }
   }
 
   /**
-   * Returns jjq's write if the command may be a MERGE, and otherwise null. One that only inserts is
-   * an append.
+   * Returns the command's write if it may be a MERGE into jjq, and otherwise null. One that only
+   * inserts is an append.
    */
-  private static TopicWrite writeOf(Object command) {
+  private static Write writeOf(Object command) {
     for (Object argument : PlanNodes.arguments(command)) {
       Object write =
           argument instanceof Option && ((Option) argument).isDefined()
               ? ((Option) argument).get()
               : null;
-      if (write instanceof TopicWrite) {
-        return (TopicWrite) write;
-      }
-      if (write instanceof RowChangesWrite && ((RowChangesWrite) write).isMerge) {
-        return ((RowChangesWrite) write).write;
+      boolean isMerge = write instanceof RowChangesWrite && ((RowChangesWrite) write).isMerge;
+      if (isMerge || write instanceof TopicWrite) {
+        return (Write) write;
       }
     }
     return null;
@@ -226,48 +174,62 @@ public final class MergeRule extends Rule {
   }
 
   /** Returns why the source is not to be saved, or null. */
-  private static String reasonToScan(LogicalPlan plan, MergeJoin join, boolean splitsSharedStep) {
+  private static String reasonToScan(MergePlan plan, MergeJoin join) {
     if (!join.hasKeys()) {
       return "ON has no usable equality";
     }
     if (join.source.isObserved()) {
       return "the source is observed";
     }
-    if (usesInputFile(plan) || PlanNodes.has(join.source.plan, "CTERelationRef")) {
+    boolean needsStatement =
+        usesInputFile(plan.root) || PlanNodes.has(join.source.plan, "CTERelationRef");
+    if (needsStatement || plan.prunesByInserts()) {
       return INSEPARABLE;
     }
-    return !splitsSharedStep && join.gainsFromBroadcast()
-        ? "the table is small enough to broadcast"
-        : null;
+    // Spark may push the join below a UDF that the source uses twice, and then cannot reuse it.
+    if (join.gainsFromBroadcast() && !join.source.repeatsUdf()) {
+      return "the table is small enough to broadcast";
+    }
+    return null;
   }
 
-  /**
-   * Saves the source of one of the statement's joins, and returns the plan that replaces that join.
-   */
-  private static LogicalPlan limit(
-      LogicalPlan plan, MergeJoin join, TopicWrite write, boolean splitsSharedStep)
-      throws FullScan {
-    if (join.sharesSource(plan) || join.needsRestOfSource(plan)) {
-      throw new FullScan(INSEPARABLE);
+  private static LogicalPlan limitEachJoin(MergePlan plan, TopicWrite write) throws SourceFailure {
+    LogicalPlan newRoot = plan.root;
+    for (int i = 0; i < plan.joins.size(); i++) {
+      newRoot = PlanNodes.substitute(newRoot, plan.join(i).join, limit(plan, plan.join(i), write));
     }
-    String reason = reasonToScan(plan, join, splitsSharedStep);
+    return newRoot;
+  }
+
+  /** Saves the source of one join if it can, and returns the plan that replaces that join. */
+  private static LogicalPlan limit(MergePlan plan, MergeJoin join, TopicWrite write)
+      throws SourceFailure {
+    boolean isEntangled =
+        join.targetHasSubquery()
+            || join.sharesSource(plan.root)
+            || join.needsRestOfSource(plan.root);
+    String reason = isEntangled ? INSEPARABLE : reasonToScan(plan, join);
     if (reason != null) {
-      throw new FullScan(reason);
+      join.scan.setMergeNote(FULL_SCAN + reason);
+      return join.join;
     }
     write.begin(); // the source may read the table too, so the read point must come first
-    return withSavedSource(join);
-  }
-
-  private static LogicalPlan withSavedSource(MergeJoin join) throws FullScan {
     SparkPlan sourcePlan = planSeparately(join.sourceWithKeys());
+    if (sourcePlan == null) {
+      join.scan.setMergeNote(FULL_SCAN + INSEPARABLE);
+      return join.join;
+    }
     StatementResources resources = StatementResources.ofRunningStatement();
-    SavedSource source = save(sourcePlan, join, resources);
+    SavedSource source;
+    try {
+      source = new SavedSource(sourcePlan, join.keyExpressions(), resources);
+    } catch (Exception error) {
+      throw new SourceFailure(error);
+    }
     List<Object> keys = source.keys(join.maxKeys());
     if (keys == null) {
-      return join.rebuild(
-          source.plan(),
-          join.scan.withMergeNote(FULL_SCAN + "the source has too many keys"),
-          false);
+      join.scan.setMergeNote(FULL_SCAN + "the source has too many keys");
+      return join.rebuild(source.plan(), join.scan, false);
     }
     MergeScan target = new MergeScan(join, keys, resources);
     boolean isSmall =
@@ -275,44 +237,24 @@ public final class MergeRule extends Rule {
     return join.rebuild(source.plan(), target, isSmall && source.fitsOneTask());
   }
 
-  /**
-   * Gives up after an error in a value, such as a division by zero, because Spark's own plan may
-   * never need that value. A source with users' functions fails instead, because a second run could
-   * silently give other rows.
-   */
-  private static SavedSource save(SparkPlan source, MergeJoin join, StatementResources resources)
-      throws FullScan {
-    try {
-      return new SavedSource(source, join.keyExpressions(), resources);
-    } catch (Exception error) {
-      String sqlState =
-          error instanceof SparkThrowable ? ((SparkThrowable) error).getSqlState() : null;
-      boolean isSkippable = sqlState != null && sqlState.matches(VALUE_ERRORS);
-      if (!isSkippable || error instanceof PythonException || join.source.mustRunOnce()) {
-        Platform.throwException(error); // unchanged, although Scala does not declare it
-      }
-      throw new FullScan("a row of the source has an error");
-    }
-  }
-
-  /** Gives up if this Spark differs. Any real error occurs again later. */
-  private static SparkPlan planSeparately(LogicalPlan source) throws FullScan {
+  /** Returns null if this Spark differs. Any real error occurs again later. */
+  private static SparkPlan planSeparately(LogicalPlan source) {
     try {
       SavedSource.checkSupported();
       return PlanFactory.physicalPlan(source);
     } catch (Exception error) {
       LoggerFactory.getLogger("jjq.spark")
           .debug("cannot plan the source of a MERGE separately", (Throwable) error);
-      throw new FullScan(INSEPARABLE);
+      return null;
     }
   }
 
-  /** Leaves the source to Spark. The message is the reason, which the plan shows. */
-  private static final class FullScan extends Exception {
+  /** The error of a source that was running to be saved. */
+  private static final class SourceFailure extends Exception {
     private static final long serialVersionUID = 1L;
 
-    FullScan(String reason) {
-      super(reason);
+    SourceFailure(Throwable cause) {
+      super(cause);
     }
   }
 }

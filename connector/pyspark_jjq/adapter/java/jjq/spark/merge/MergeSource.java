@@ -4,82 +4,83 @@ import java.util.ArrayList;
 import java.util.List;
 import jjq.spark.internals.PlanNodes;
 import jjq.spark.internals.RunningQuery;
-import org.apache.spark.sql.catalyst.expressions.AttributeSet;
 import org.apache.spark.sql.catalyst.expressions.DynamicPruningSubquery;
-import org.apache.spark.sql.catalyst.expressions.Expression;
-import org.apache.spark.sql.catalyst.expressions.SubqueryExpression;
-import org.apache.spark.sql.catalyst.optimizer.CollapseProject;
-import org.apache.spark.sql.catalyst.plans.logical.Filter;
+import org.apache.spark.sql.catalyst.expressions.PythonFuncExpression;
+import org.apache.spark.sql.catalyst.expressions.ScalaUDF;
+import org.apache.spark.sql.catalyst.expressions.UserDefinedExpression;
 import org.apache.spark.sql.catalyst.plans.logical.LogicalPlan;
-import org.apache.spark.sql.catalyst.plans.logical.Union;
 import org.apache.spark.sql.execution.columnar.CachedRDDBuilder;
 import org.apache.spark.sql.execution.columnar.InMemoryRelation;
 
-/**
- * The source's side of a MERGE's join: the part of it that can be saved, and what saving it would
- * change.
- */
+/** The source's side of a MERGE's join, and what saving it would change. */
 final class MergeSource {
   private static final double UNKNOWN_BYTES =
       1e15; // Spark reports an unknown size as some share of the largest long
 
   final LogicalPlan plan;
-  final LogicalPlan savedPlan;
-  final DeferredColumns deferredColumns;
 
-  MergeSource(LogicalPlan plan, AttributeSet joinedColumns) {
+  MergeSource(LogicalPlan plan) {
     this.plan = plan;
-    deferredColumns = new DeferredColumns(joinedColumns);
-    savedPlan = mustRunOnce() ? deferredColumns.deferFrom(CollapseProject.apply(plan)) : plan;
   }
 
-  /**
-   * Whether the source may call users' functions, which can have state. An RDD hides them, unless
-   * it is a micro-batch.
-   */
-  boolean mustRunOnce() {
-    if (hasUdf(plan)) {
-      return true;
-    }
-    return PlanNodes.has(plan, "LogicalRDD")
-        && (RunningQuery.current() == null || hasUdf(RunningQuery.plan()));
+  /** Returns the calls of UDFs in a plan and its subqueries. */
+  static List<Object> udfsOf(LogicalPlan plan) {
+    return udfsAmong(allExpressions(plan));
   }
 
-  static boolean hasUdf(LogicalPlan plan) {
-    return PlanNodes.includesUdf(allExpressions(plan));
-  }
-
-  /**
-   * Whether a step with a UDF occurs twice, or an RDD may be shuffled twice alike. Spark can then
-   * reuse the result.
-   */
-  boolean repeatsStep() {
-    List<Object> steps = new ArrayList<Object>();
-    for (Object node : PlanNodes.nodes(plan)) {
-      if (PlanNodes.includesUdf(PlanNodes.expressionsOf(node))) {
-        steps.add(node);
-      } else if (!(node instanceof Union) && !CopiedFilters.isFilterStep((LogicalPlan) node)) {
-        steps.addAll(inputsWithRdd((LogicalPlan) node));
+  private static List<Object> udfsAmong(List<Object> expressions) {
+    List<Object> udfs = new ArrayList<Object>();
+    for (Object expression : expressions) {
+      if (expression instanceof UserDefinedExpression) {
+        udfs.add(expression);
       }
     }
-    for (int i = 0; i < steps.size(); i++) {
-      for (Object earlierStep : steps.subList(0, i)) {
-        if (((LogicalPlan) earlierStep).sameResult((LogicalPlan) steps.get(i))) {
-          return true;
-        }
+    return udfs;
+  }
+
+  /** A micro-batch is an RDD, so its UDFs are in the plan of its streaming query. */
+  private List<Object> udfsWithMicroBatch() {
+    List<Object> udfs = udfsOf(plan);
+    if (PlanNodes.has(plan, "LogicalRDD") && RunningQuery.current() != null) {
+      udfs.addAll(udfsOf(RunningQuery.plan()));
+    }
+    return udfs;
+  }
+
+  /** Whether the source calls a UDF, or reads an RDD, which may hide users' functions. */
+  boolean mayCallUserCode() {
+    boolean readsRdd = PlanNodes.has(plan, "LogicalRDD") && RunningQuery.current() == null;
+    return readsRdd || !udfsWithMicroBatch().isEmpty();
+  }
+
+  /** Whether a UDF is marked nondeterministic. Its arguments, such as `rand()`, do not count. */
+  boolean hasNondeterministicUdf() {
+    for (Object udf : udfsWithMicroBatch()) {
+      if (udf instanceof PythonFuncExpression && !((PythonFuncExpression) udf).udfDeterministic()) {
+        return true;
+      }
+      if (udf instanceof ScalaUDF && !((ScalaUDF) udf).udfDeterministic()) {
+        return true;
       }
     }
     return false;
   }
 
-  private static List<Object> inputsWithRdd(LogicalPlan node) {
-    List<Object> inputs = new ArrayList<Object>();
-    for (Object input : PlanNodes.list(node.children())) {
-      if (PlanNodes.has(input, "LogicalRDD")) {
-        inputs.add(input);
+  /** Whether a step with a UDF occurs twice, so that Spark may reuse its result. */
+  boolean repeatsUdf() {
+    List<Object> steps = new ArrayList<Object>();
+    for (Object node : PlanNodes.nodes(plan)) {
+      if (udfsAmong(PlanNodes.expressionsOf(node)).isEmpty()) {
+        continue;
       }
+      for (Object earlierStep : steps) {
+        if (((LogicalPlan) earlierStep).sameResult((LogicalPlan) node)) {
+          return true;
+        }
+      }
+      steps.add(node);
     }
-    return inputs;
+    return false;
   }
 
   private static List<Object> allExpressions(LogicalPlan plan) {
@@ -95,7 +96,7 @@ final class MergeSource {
    * could differ.
    */
   boolean maySharePlanWith(LogicalPlan otherPlan) {
-    if (plan.deterministic() && !hasUdf(plan)) {
+    if (plan.deterministic() && udfsOf(plan).isEmpty()) {
       return false;
     }
     for (Object otherLeaf : leaves(otherPlan)) {
@@ -160,45 +161,11 @@ final class MergeSource {
   /** Whether the target's rows decide which partitions of a plan's inputs Spark skips. */
   static boolean isPrunedBy(LogicalPlan plan, LogicalPlan relation) {
     for (Object expression : allExpressions(plan)) {
-      if (prunesBy(expression, relation)) {
+      if (expression instanceof DynamicPruningSubquery
+          && PlanNodes.reads(((DynamicPruningSubquery) expression).buildQuery(), relation)) {
         return true;
       }
     }
     return false;
-  }
-
-  private static boolean prunesBy(Object filter, LogicalPlan relation) {
-    return filter instanceof DynamicPruningSubquery
-        && PlanNodes.reads(((DynamicPruningSubquery) filter).buildQuery(), relation);
-  }
-
-  /**
-   * Returns the source for a changed target. Spark prunes only by a plan that equals the broadcast
-   * side of the join.
-   */
-  LogicalPlan prunedBy(LogicalPlan targetSide, LogicalPlan relation) {
-    LogicalPlan source = plan;
-    for (Object node :
-        PlanNodes.nodes(
-            plan)) { // parents come first, so a substitution leaves the later nodes in place
-      if (node instanceof Filter) {
-        source =
-            PlanNodes.substitute(source, node, withPruning((Filter) node, targetSide, relation));
-      }
-    }
-    return source;
-  }
-
-  private static Filter withPruning(Filter filter, LogicalPlan targetSide, LogicalPlan relation) {
-    List<Object> terms = PlanNodes.conjuncts(filter.condition());
-    Filter newFilter = filter;
-    for (int i = 0; i < terms.size(); i++) {
-      if (prunesBy(terms.get(i), relation)) {
-        Expression pruning = ((SubqueryExpression) terms.get(i)).withNewPlan(targetSide);
-        terms.set(i, pruning.resolved() ? (Object) pruning : terms.get(i));
-        newFilter = new Filter(PlanNodes.allOf(terms), PlanNodes.child(filter, 0));
-      }
-    }
-    return newFilter;
   }
 }

@@ -37,7 +37,6 @@ import org.apache.spark.sql.types.StructType;
 public final class TopicScan
     implements SupportsReportStatistics, SupportsRuntimeV2Filtering, Batch {
   static final String COLUMNAR = "spark.jjq.columnarReads";
-  private static final String MERGE_NOTE = "merge_note";
   private static final int MAX_RUNTIME_VALUES =
       4096; // eleven years of days; each is compared with every file
 
@@ -57,6 +56,7 @@ public final class TopicScan
   private volatile JsonNode plan;
   private JsonNode size;
   private volatile TopicStream stream;
+  private volatile String mergeNote;
 
   TopicScan(
       BaseTable table, ObjectNode arguments, StructType schema, boolean isTarget, Moment moment) {
@@ -78,22 +78,17 @@ public final class TopicScan
     if (stream != null) {
       return name + stream.describeColumns();
     }
-    String text =
-        hasMergeNote() ? name + " MergeRead: " + arguments.get(MERGE_NOTE).asText() : name;
+    String text = hasMergeNote() ? name + " MergeRead: " + mergeNote : name;
     return plan == null ? text : text + " PushedFilters: [" + plan.get("filters").asText() + "]";
   }
 
-  /** Returns a scan of the same rows, whose plan says how a MERGE reads them. */
-  public TopicScan withMergeNote(String note) {
-    ObjectNode notedArguments = arguments.deepCopy();
-    TopicScan scan =
-        new TopicScan(table, notedArguments.put(MERGE_NOTE, note), schema, isTarget, moment);
-    scan.size = size;
-    return scan;
+  /** Makes the plan say how a MERGE reads this scan. Spark still reuses equal scans. */
+  public void setMergeNote(String note) {
+    mergeNote = note;
   }
 
   public boolean hasMergeNote() {
-    return arguments.has(MERGE_NOTE);
+    return mergeNote != null;
   }
 
   public ObjectNode request() {

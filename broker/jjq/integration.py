@@ -80,7 +80,7 @@ from jjq.plans.copies import RecordScan
 from jjq.plans.corrections import Correction
 from jjq.plans.edits import EditRecords
 from jjq.plans.first_loads import FirstLoad
-from jjq.plans.key_advice import key_statement, topic_key_statement
+from jjq.plans.key_advice import key_statement, property_statement, table_in_sql, topic_key_statement
 from jjq.plans.local_periods import find_erased_period
 from jjq.plans.losses import check_losses, warn_of_unknown_read
 from jjq.plans.overwrites import Overwrite, plan_overwrite
@@ -292,6 +292,7 @@ __all__ = [
     "plan_overwrite",
     "plan_pieces",
     "preload",
+    "property_statement",
     "python_value",
     "ranges_after",
     "read_before",
@@ -318,6 +319,7 @@ __all__ = [
     "store_time_us",
     "stored_views",
     "stream_starts",
+    "table_in_sql",
     "table_names",
     "tail",
     "to_us",

@@ -31,7 +31,7 @@ STORED_FIELDS = {
     "jjq.history.queries:QueryRecord": """
         info is_sink checkpoint has_state resumed_at first_batch is_to_table started_at is_complete
         has_resume_writer subscribers target_version former_writer changed_target start_offsets knows_partitioning
-        denied_subscribers""",
+        denied_subscribers partition_columns""",
     "jjq.history.queries:ReadTopic": "name id offsets",
     "jjq.history.queries:WrittenTopic": "name id origin",
     "jjq.history.reverted_topics:RevertedTopic": "id starts lineages removed emptied_at shifts copy_lineages",

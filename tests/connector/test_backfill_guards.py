@@ -14,6 +14,7 @@ from jjq.plans.copies import RecordScan
 from jjq.plans.local_periods import find_erased_period, time_extents
 from jjq.plans.partition_values import PartitionColumn, distinct_values, matching_values
 from jjq.plans.plan import Swap
+from pyspark_jjq.stream_partitioning import STREAM_COLUMNS_OPTION
 from pyspark_jjq.write.partition_columns import PARTITIONED_BY, SESSION_MODE
 from tests.support.adapter_requests import Adapter
 from tests.support.writers import LATE_TASK, micro_batch, run_task, save, sink, start_save
@@ -111,11 +112,36 @@ def test_both_remedies_of_a_refused_backfill_work_quietly(store, start, caplog):
 
 @pytest.mark.embedded
 @pytest.mark.parametrize("start", WRITES)
-def test_full_refresh_of_a_table_without_a_stream_is_quiet(store, start, caplog):
-    save(sink(store), days(10, 20, 30))
-    start(store, days(21))()
-    assert ids(store) == [21]
+@pytest.mark.parametrize("key", ["id", None])
+def test_table_that_is_only_refreshed_stays_quiet(store, start, key, caplog):
+    save(sink(store, key=key), days(10, 20, 30), overwrite=True)
+    for numbers in ([21, 22], [31]):
+        start(store, days(*numbers))()
+        assert ids(store) == numbers
     assert not caplog.records
+
+
+APPENDS = {
+    "stream": lambda store, rows: micro_batch(sink(store, **{STREAM_COLUMNS_OPTION: "[]"}), [rows]),
+    "batch": lambda store, rows: save(sink(store), rows),
+    "push": lambda store, rows: store.topic("t").push_many(rows.to_pylist()),
+}
+
+
+@pytest.mark.embedded
+@pytest.mark.sampled(15, fast=6)
+@pytest.mark.parametrize("start", WRITES)
+@pytest.mark.parametrize("key", ["id", None])
+@pytest.mark.parametrize("append", APPENDS)
+def test_dynamic_overwrite_of_appended_rows_warns_once(store, start, key, append, caplog):
+    save(sink(store, key=key), days(10), overwrite=True)
+    APPENDS[append](store, days(20, 30, 40))
+    if not (key and start is save_as_wider_table):  # that write's version does not count the removed rows
+        save(sink(store, replaceWhere="day = 3"), days(31), overwrite=True, source="elsewhere")
+    for number in (21, 22):
+        start(store, days(number))()
+        assert ids(store) == [number]
+    assert caplog.text.count(PARTITIONED_BY) == 1
 
 
 @pytest.mark.parametrize("key", ["id", None])

@@ -179,7 +179,7 @@ def test_named_columns_are_not_overwritten_statically_in_a_dynamic_session(store
 @pytest.mark.embedded
 def test_other_partition_columns_need_overwrite_schema(store):
     create(store)
-    for columns in ("id", "n,id", "missing", "n,", "days(n)", "bucket(4, n)"):
+    for columns in ("id", "missing", "n,", "days(n)", "bucket(4, n)"):
         with pytest.raises(jjq.InvalidArgument):
             backfill(store, partitionedBy=columns)
     assert len(rows(store)) == 3

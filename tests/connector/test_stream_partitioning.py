@@ -1,16 +1,19 @@
 """A stream's partitionBy reaches its table, and its commits record that. There is no JVM."""
 
 import json
+import re
 
 import pyarrow as pa
 import pytest
 from pyspark.sql.pandas.types import from_arrow_schema
 
+from jjq import InvalidArgument
+from jjq.plans.partition_values import PartitionColumn
 from jjq.server.auth.tokens import TokenFile
 from pyspark_jjq.adapter import real_time
 from pyspark_jjq.stream_partitioning import STREAM_COLUMNS_OPTION
 from pyspark_jjq.write.partition_columns import PARTITIONED_BY
-from pyspark_jjq.write.stream_targets import has_unknown_partitioning
+from pyspark_jjq.write.stream_targets import find_stream_partitioning
 from tests.support.connector_broker import broker
 from tests.support.resumed_jobs import SCHEMA, job
 from tests.support.writers import micro_batch, save, sink
@@ -26,7 +29,7 @@ def partition_by(*columns):
 
 
 def is_unknown(store, name="t"):
-    return has_unknown_partitioning(store, store.topic(name))
+    return find_stream_partitioning(store, store.topic(name)).is_unknown
 
 
 def properties(store):
@@ -50,7 +53,7 @@ def test_backfill_replaces_one_day_of_a_partitioned_stream(store, exists, name, 
 
 @pytest.mark.embedded
 @pytest.mark.parametrize(
-    ("column", "declared"), [("missing", ""), ("tags", ""), ("id,day", ""), ("", ""), ("day", "id")]
+    ("column", "declared"), [("missing", ""), ("tags", ""), ("id,day", ""), ("", ""), ("day", "id"), ("day", "day,id")]
 )
 def test_stream_whose_columns_cannot_be_declared_runs_with_one_warning(store, column, declared, caplog):
     store.create_topic("t", schema=ROWS.schema, properties={PARTITIONED_BY: declared})
@@ -59,7 +62,7 @@ def test_stream_whose_columns_cannot_be_declared_runs_with_one_warning(store, co
     assert row_count(store) == 4
     assert len(caplog.records) == 1
     assert properties(store).get(PARTITIONED_BY, "") == declared
-    assert is_unknown(store)
+    assert is_unknown(store) == (column != "day")
 
 
 @pytest.mark.embedded
@@ -87,7 +90,79 @@ def test_stream_needs_only_the_right_to_write(store, request, columns, caplog):
     assert [version.operation for version in topic.versions()] == ["append", "append", "create"]
     assert caplog.text.count(PARTITIONED_BY) == len(columns)
     assert bool(caplog.records) == bool(columns)
-    assert is_unknown(store) == bool(columns)
+    assert find_stream_partitioning(store, topic) == ([PartitionColumn(name) for name in columns], False)
+
+
+def region_rows(*rows):
+    return pa.record_batch(list(zip(*rows, strict=True)), names=["id", "day", "region"])
+
+
+def ids(store):
+    return sorted(store.topic("t").read().read_all()["id"].to_pylist())
+
+
+def backfill(store, rows, **options):
+    save(sink(store, **options), rows, overwrite=True, is_dynamic=True, source="elsewhere")
+
+
+@pytest.mark.parametrize("is_reset", [False, True])
+@pytest.mark.parametrize("remedy", ["option", "property"])
+def test_backfill_is_refused_until_it_has_the_columns_of_a_changed_stream(store, remedy, is_reset):
+    micro_batch(sink(store, **partition_by("day")), [region_rows((1, 1, "east"), (2, 1, "west"))])
+    micro_batch(sink(store, **partition_by("day", "Region")), [region_rows((3, 2, "east"))], 1)
+    if is_reset:
+        store.reset_writer("spark:query")
+    with pytest.raises(InvalidArgument) as raised:
+        backfill(store, region_rows((4, 1, "east")))
+    assert ids(store) == [1, 2, 3]
+
+    options = {}
+    if remedy == "option":
+        options["partitionedBy"] = re.search(r'"partitionedBy", "(.*?)"', raised.value.message)[1]
+    else:
+        text = re.search(rf"\.t SET TBLPROPERTIES \('{PARTITIONED_BY}' '(.*?)'", raised.value.message)[1]
+        store.alter_topic("t", properties={PARTITIONED_BY: text})
+    backfill(store, region_rows((4, 1, "east")), **options)
+    assert ids(store) == [2, 3, 4]
+
+
+@pytest.mark.embedded
+def test_backfill_is_refused_if_the_stream_may_not_declare_its_columns(store, request):
+    rows = region_rows((1, 1, "east"), (2, 2, "east"))
+    store.create_topic("t", schema=rows.schema)
+    token, _ = TokenFile(store.path / "tokens.json").create("writer", write=("t",))
+    admin_token, _ = TokenFile(store.path / "tokens.json").create("admin", read=("t",), write=("t",), admin=("t",))
+    address = {"broker": request.getfixturevalue("broker")["broker"]}
+    micro_batch(sink(address, token=token, **partition_by("day")), [rows])
+    for location in (store, {**address, "token": admin_token}):
+        with pytest.raises(InvalidArgument):
+            backfill(location, region_rows((3, 2, "east")))
+    backfill(store, region_rows((3, 2, "east")), partitionedBy="day")
+    assert ids(store) == [1, 3]
+    save(sink(store), region_rows((4, 2, "east")), overwrite=True, is_dynamic=False, source="elsewhere")
+    assert ids(store) == [4]
+
+
+def test_backfill_ignores_the_columns_that_a_restarted_stream_has_given_up(store):
+    micro_batch(sink(store, **partition_by("day", "region")), [region_rows((1, 1, "east"), (2, 1, "west"))])
+    store.alter_topic("t", properties={PARTITIONED_BY: "day"})
+    micro_batch(sink(store, **partition_by("day")), [region_rows((3, 2, "east"))], 1)
+    backfill(store, region_rows((4, 1, "east")))
+    assert ids(store) == [3, 4]
+
+
+def test_batch_write_may_name_some_of_the_tables_columns(store, caplog):
+    rows = region_rows((1, 1, "east"), (2, 2, "east"), (3, 2, "west"))
+    micro_batch(sink(store, **partition_by("day", "region")), [rows])
+    backfill(store, region_rows((4, 2, "north")), partitionedBy="day")
+    save(sink(store, partitionedBy="day"), region_rows((5, 2, "east")))
+    assert ids(store) == [1, 4, 5]
+    save(sink(store, partitionedBy="day"), rows, overwrite=True, is_dynamic=False, source="elsewhere")
+    assert ids(store) == [1, 2, 3]
+    assert properties(store) == {PARTITIONED_BY: "day,region"}
+    assert not caplog.records
+    with pytest.raises(InvalidArgument):
+        backfill(store, rows, partitionedBy="day,id")
 
 
 @pytest.mark.parametrize("restart", ["same checkpoint", "new checkpoint", "new writerId", "reset"])

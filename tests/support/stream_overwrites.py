@@ -134,6 +134,6 @@ CHECKS = {
     every_spelling_declares_the_columns: 0,
     backfill_keeps_the_other_partitions: 0,
     ignored_static_option_warns_and_its_advice_replaces_all_rows: 1,
-    table_without_partitions_takes_every_overwrite: 6,  # for lost timestamps, and for each that asks for partitions
+    table_without_partitions_takes_every_overwrite: 7,  # lost timestamps, streamed rows, and each explicit request
     unknown_partitioning_refuses_only_explicit_dynamic_overwrites: 2,  # for the plain insertInto, and the last write
 }

@@ -39,6 +39,7 @@ class TableQuery(NamedTuple):
     sources: Sequence[ReadTopic] | None = None  # None if the commit has no source offsets
     was_emptied: bool = False  # the table is empty, or has been emptied since
     was_reset: bool = False  # such a writer stays listed only if its partitioning is unknown
+    partition_columns: Sequence[str] = ()
 
     @classmethod
     def of(cls, writer: str, query_id: str | None, committed_at: int, record: QueryRecord | None) -> TableQuery | None:
@@ -55,6 +56,7 @@ class TableQuery(NamedTuple):
             application_id=record.info.application_id,
             subscribers=record.subscribers,
             sources=record.info.sources if record.info.source_offsets else None,
+            partition_columns=record.partition_columns,
         )
 
 

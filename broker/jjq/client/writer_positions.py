@@ -47,7 +47,7 @@ class RemoteWriterPositions:
         for fields in self._session.connection.ask("table_queries", topic_id=topic_id):
             if fields["sources"] is not None:
                 fields["sources"] = _decode_sources(fields["sources"])
-            queries.append(TableQuery(*(fields[name] for name in TableQuery._fields)))
+            queries.append(TableQuery(**{name: fields[name] for name in TableQuery._fields if name in fields}))
         return queries
 
 

@@ -93,10 +93,11 @@ class QueryRecord:
     start_offsets: tuple[str, ...] = ()  # in a first micro-batch: where the starting options made each source begin
     knows_partitioning: bool = False  # a format("jjq") sink has no partitionBy, or its table declares those columns
     denied_subscribers: tuple[str, ...] = ()  # those of the sources that belong to another job
+    partition_columns: tuple[str, ...] = ()  # the sink's partitionBy, whether or not its table declares them
 
     @property
     def has_unknown_partitioning(self) -> bool:
-        """Whether Spark may have dropped the sink's partitionBy."""
+        """Whether the table may lack the sink's partitionBy. Release 0.16.0 relies on this alone."""
         return self.is_sink and not self.is_to_table and not self.knows_partitioning
 
     @property
@@ -139,6 +140,7 @@ class QueryRecord:
                 is_to_table=_check_type(values.get("is_to_table", False), bool),
                 knows_partitioning=_check_type(values.get("knows_partitioning", False), bool),
                 denied_subscribers=_check_strings(values.get("denied_subscribers", ())),
+                partition_columns=_check_strings(values.get("partition_columns", ())),
             )
         except (ValueError, LookupError, TypeError, RecursionError):
             return None

@@ -27,15 +27,25 @@ _log = logging.getLogger("jjq.topic")
 _warned_of_merges: set[str] = set()  # table IDs
 
 
+def property_statement(sql_name: str, sql_property: str, text: str) -> str:
+    """Return the Spark SQL statement that sets a table's property."""
+    escaped_text = text.replace("\\", "\\\\").replace("'", "\\'")
+    return f"ALTER TABLE {sql_name} SET TBLPROPERTIES ({sql_property} '{escaped_text}')"
+
+
+def table_in_sql(topic_name: str) -> str:
+    """Return the SQL name of a topic whose catalog is unknown."""
+    return f"CATALOG.{topic_name}" if topic_name.isidentifier() else f"CATALOG.`{topic_name}`"
+
+
 def key_statement(sql_name: str, columns: Sequence[str] = ("COLUMN",)) -> str:
     """Return the Spark SQL statement that adds a key to a table."""
-    names = ",".join(columns).replace("\\", "\\\\").replace("'", "\\'")
-    return f"ALTER TABLE {sql_name} SET TBLPROPERTIES (key '{names}')"
+    return property_statement(sql_name, "key", ",".join(columns))
 
 
 def topic_key_statement(topic_name: str) -> str:
     """Return that statement for a topic whose catalog and key columns are unknown."""
-    return key_statement(f"CATALOG.{topic_name}" if topic_name.isidentifier() else f"CATALOG.`{topic_name}`")
+    return key_statement(table_in_sql(topic_name))
 
 
 @dataclass

@@ -10,11 +10,14 @@ import contextlib
 import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from itertools import dropwhile
 from typing import NamedTuple
 
 from jjq import Commit, Forbidden, InvalidArgument, JjqError, ReadPoint, StagedFile, Store, Topic
 from jjq.integration import (
+    ANY_VERSION,
     Overwrite,
+    PartitionColumn,
     RecordScan,
     RowSummary,
     WritePlan,
@@ -23,18 +26,15 @@ from jjq.integration import (
     matching_values,
 )
 from pyspark_jjq.stores import find_topic
-from pyspark_jjq.write.partition_columns import DECLARATION_SQL, SESSION_MODE, is_dynamic
-from pyspark_jjq.write.stream_targets import has_unknown_partitioning
+from pyspark_jjq.write.partition_columns import SESSION_MODE, declaration_sql, is_dynamic, property_text
+from pyspark_jjq.write.stream_targets import find_stream_partitioning
 
 log = logging.getLogger("jjq.spark")
 
 _FULL_OVERWRITE_ADVICE = "use writeTo(...).overwrite(lit(True)), or INSERT INTO … REPLACE WHERE true"
-_STREAM_ADVICE = (
-    'The table has no partition columns, but the partitionBy of the format("jjq") stream that fills it has not reached '
-    "it. To settle that, let the stream commit after pyspark_jjq.register(spark). To replace only the written values, "
-    f'name their columns with .option("partitionedBy", "day") in this write, or declare them with {DECLARATION_SQL}. '
-    f"To replace all rows, give save() the option partitionOverwriteMode=static, or {_FULL_OVERWRITE_ADVICE}"
-)
+_ADDITIONS = ("append", "push", "load", "merge")  # operations of versions
+_REPLACEMENTS = ("overwrite", "replace", "create")
+_SEARCHED_VERSIONS = 100
 
 
 class TaskSession(NamedTuple):
@@ -55,6 +55,7 @@ class BackfillGuard:
     topic_name: str
     is_dynamic: bool | None  # None if only the tasks can see the session's mode
     is_explicit: bool  # the write itself asks for dynamic mode, and not only its session
+    names_columns: bool
     time_zone: str | None
     has_static_option: bool = False
 
@@ -68,20 +69,29 @@ class BackfillGuard:
         session: TaskSession,
     ) -> Commit:
         is_dynamic_write = session.is_dynamic if self.is_dynamic is None else self.is_dynamic
+        columns = plan.columns if isinstance(plan, Overwrite) else ()
+        topic = None
+        if is_dynamic_write and not self.names_columns:
+            topic = find_topic(store, self.topic_name)
         warning = None
-        if isinstance(plan, Overwrite) and plan.columns:
-            warning = self._check_local_periods(plan, store, RowSummary.combine(summaries), session)
-        elif is_dynamic_write and (topic := find_topic(store, self.topic_name)) is not None:
+        if topic is not None:
             try:
-                warning = self._check_full_replacement(store, topic)
+                warning = self._check_columns(store, topic, columns)
             except InvalidArgument as refusal:
                 return plan.refuse_unless_repeated(store, topic, files, batch, refusal)
+        if isinstance(plan, Overwrite) and columns:
+            warning = self._check_local_periods(plan, store, RowSummary.combine(summaries), session)
         commit = plan.commit(store, files, batch, summaries)
         if commit.duplicate:
             return commit
+        if warning is None and topic is not None and not columns and _has_replaced_appended_rows(store, topic):
+            warning = (
+                f"{_full_replacement(topic)}. Those rows had been appended or streamed, and the table has no partition "
+                f"columns. {_remedies(topic)}"
+            )
         if warning is not None:
             log.warning("%s", warning)
-        if self.has_static_option and is_dynamic_write and isinstance(plan, Overwrite) and plan.columns:
+        if self.has_static_option and is_dynamic_write and columns:
             log.warning(
                 "this overwrite has kept the other partitions of table %r, because Spark ignores its option "
                 "partitionOverwriteMode=static. To replace all rows, %s",
@@ -90,27 +100,34 @@ class BackfillGuard:
             )
         return commit
 
-    def _check_full_replacement(self, store: Store, topic: Topic) -> str | None:
-        """Check a dynamic overwrite that has no partition columns. Return its warning, or raise InvalidArgument."""
-        effect = f"this dynamic overwrite replaced all rows of table {topic.name!r}; `jjq topic restore` undoes that"
+    def _check_columns(self, store: Store, topic: Topic, table_columns: Sequence[PartitionColumn]) -> str | None:
+        """Check a dynamic overwrite that names no columns. Return its warning, or raise InvalidArgument."""
         if topic.schema is None and not self.is_explicit:  # it cannot have partition columns
             return None
-        if not has_unknown_partitioning(store, topic):
-            if not self.is_explicit:  # a full refresh
-                return None
-            return (
-                f"{effect}. The table has no partition columns. To replace only the written values, declare their "
-                f"columns with {DECLARATION_SQL}"
-            )
-        if _is_empty(topic):
+        streams = find_stream_partitioning(store, topic)
+        missing_columns = [column for column in streams.columns if column not in table_columns]
+        may_be_mistaken = not table_columns and (streams.is_unknown or self.is_explicit)
+        if not (missing_columns or may_be_mistaken) or _is_empty(topic):
             return None
-        if self.is_explicit:
+        if missing_columns:
             raise InvalidArgument(
-                f"this dynamic overwrite would replace all rows of table {topic.name!r}, so nothing was written. "
-                f"{_STREAM_ADVICE}",
+                f"a stream that fills table {topic.name!r} is partitioned by {property_text(missing_columns)}, which the "
+                "table does not declare, so this dynamic overwrite would also replace the rows with other values. "
+                f"Nothing was written. {_remedies(topic, property_text([*table_columns, *missing_columns]))}",
                 option="partitionedBy",
             )
-        return f"{effect}. {_STREAM_ADVICE}"
+        if not streams.is_unknown:
+            return f"{_full_replacement(topic)}. The table has no partition columns. {_remedies(topic)}"
+        advice = (
+            'The table has no partition columns, but the partitionBy of the format("jjq") stream that fills it has not '
+            f"reached it. To settle that, let the stream commit after pyspark_jjq.register(spark). {_remedies(topic)}"
+        )
+        if self.is_explicit:
+            raise InvalidArgument(
+                f"this dynamic overwrite would replace all rows of table {topic.name!r}, so nothing was written. {advice}",
+                option="partitionedBy",
+            )
+        return f"{_full_replacement(topic)}. {advice}"
 
     def _check_local_periods(
         self, plan: Overwrite, store: Store, summary: RowSummary, session: TaskSession
@@ -137,6 +154,44 @@ class BackfillGuard:
             f"{local_value} AS {column.period} to the rows, and replace the table with one that is PARTITIONED BY "
             f"({column.period})"
         )
+
+
+def _full_replacement(topic: Topic) -> str:
+    return f"this dynamic overwrite replaced all rows of table {topic.name!r}; `jjq topic restore` undoes that"
+
+
+def _remedies(topic: Topic, columns: str = "day") -> str:
+    return (
+        f'To replace only the written values, name their columns with .option("partitionedBy", "{columns}") in this '
+        f"write, or declare them with {declaration_sql(topic.name, columns)}. To replace all rows, give save() the "
+        f"option partitionOverwriteMode=static, or {_FULL_OVERWRITE_ADVICE}"
+    )
+
+
+def _has_replaced_appended_rows(store: Store, topic: Topic) -> bool:
+    """Return whether a table's last overwrite has removed more than the rows of earlier overwrites."""
+    if topic.schema is None:  # it cannot have partition columns
+        return False
+    try:
+        versions = store.topic(topic.name).versions(_SEARCHED_VERSIONS, up_to=ANY_VERSION)
+    except JjqError:  # the rows are committed, and a token may not allow reads
+        return False
+    # Skip the appends that have followed the overwrite.
+    history = dropwhile(lambda version: version.operation in _ADDITIONS, versions)
+    overwrite = next(history, None)
+    if overwrite is None or overwrite.rows_removed == 0:
+        return False
+    unexplained_rows = overwrite.rows_removed or 0
+    for version in history:
+        if version.operation in _ADDITIONS and version.rows_added:
+            return True
+        if version.operation in _REPLACEMENTS:
+            unexplained_rows -= version.rows_added
+            if unexplained_rows <= 0:
+                return False
+        if version.operation == "empty":
+            return False
+    return False
 
 
 def _is_empty(topic: Topic) -> bool:

@@ -28,6 +28,7 @@ from jjq.integration import (
     Append,
     ChangeRows,
     Overwrite,
+    PartitionColumn,
     RowSummary,
     WriteDetails,
     WritePlan,
@@ -83,6 +84,7 @@ class Destination(abc.ABC):
     replaces_schema: bool = False  # `target_schema` need not fit the topic's rows
     has_change_columns: bool = False  # batches go on with CHANGE_COLUMNS after those of `schema`
     needs_static_session: bool = False  # it replaces all partition values, and only its tasks see the session's mode
+    partition_columns: tuple[PartitionColumn, ...] = ()  # those that the write names
     new_partitioning: str = ""  # the value that the write gives the property PARTITIONED_BY
     partitioning_problem: str = ""  # why the table cannot get a stream's partitionBy
     topic_id: str = ""  # if the topic existed

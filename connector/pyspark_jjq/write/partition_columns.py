@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 
 import pyarrow as pa
 
 from jjq import Forbidden, InvalidArgument, JjqError, Store, Topic
-from jjq.integration import PartitionColumn
+from jjq.integration import PartitionColumn, property_statement, table_in_sql
 from pyspark_jjq.options.parse import SinkOptions
 from pyspark_jjq.predicate_columns import Fields, comparable_column
 from pyspark_jjq.schemas import spark_field
@@ -18,7 +18,6 @@ log = logging.getLogger("jjq.spark")
 
 PARTITIONED_BY = "jjq.partitionedBy"  # the property, with the names separated by commas
 SESSION_MODE = "spark.sql.sources.partitionOverwriteMode"
-DECLARATION_SQL = f"ALTER TABLE … SET TBLPROPERTIES ('{PARTITIONED_BY}' 'day')"
 # The period of each transform, under all the names that Iceberg accepts.
 PERIODS = {
     **dict.fromkeys(("hours", "hour", "date_hour"), "hour"),
@@ -89,19 +88,34 @@ def property_text(columns: Iterable[PartitionColumn]) -> str:
     return ",".join(map(str, columns))
 
 
-def undeclared_columns(options: SinkOptions, schema: pa.Schema | None, topic: Topic | None) -> str:
-    """Check the partition columns that a write names, and return them as text, or "" if the topic has them."""
-    columns = resolve_columns(options.partitioned_by, schema)
-    if columns and topic is not None:
-        declared_columns = partition_columns(topic)
-        if set(columns) == set(declared_columns):  # their order has no effect
-            return ""
-        if declared_columns and not options.overwrite_schema:
-            raise InvalidArgument(
-                f"this write is partitioned by {property_text(columns)}, but table {topic.name!r} by "
-                f"{property_text(declared_columns)}; name the table's columns, or first change them, as in {DECLARATION_SQL}"
-            )
-    return property_text(columns)
+def declaration_sql(topic_name: str, text: str = "day") -> str:
+    """Return the statement that gives a table these partition columns."""
+    return property_statement(table_in_sql(topic_name), f"'{PARTITIONED_BY}'", text)
+
+
+def undeclared_columns(
+    columns: Sequence[PartitionColumn], topic: Topic | None, options: SinkOptions, *, streaming: bool, overwrite: bool
+) -> str:
+    """Check the partition columns that a write names, and return them as text if the topic is to get them.
+
+    A batch write may name only some of the table's columns, and an overwrite may also add further ones.
+    """
+    if not columns or topic is None:
+        return property_text(columns)
+    declared_columns = partition_columns(topic)
+    named_set = set(columns)  # their order has no effect
+    declared_set = set(declared_columns)
+    if named_set == declared_set:
+        return ""
+    if not declared_columns or options.overwrite_schema:
+        return property_text(columns)
+    if not streaming and (named_set < declared_set or (overwrite and named_set > declared_set)):
+        return ""
+    raise InvalidArgument(
+        f"this write is partitioned by {property_text(columns)}, but table {topic.name!r} by "
+        f"{property_text(declared_columns)}; name the table's columns, or first change them with "
+        f"{declaration_sql(topic.name, property_text(columns))}"
+    )
 
 
 def stream_partitioning(names: Iterable[str], schema: pa.Schema | None) -> str:
@@ -140,7 +154,7 @@ def declare_columns(store: Store, name: str, text: str) -> None:
             text,
             name,
             error,
-            DECLARATION_SQL,
+            declaration_sql(name, text),
         )
 
 

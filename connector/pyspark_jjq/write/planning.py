@@ -176,6 +176,7 @@ def _guard(options: SinkOptions, statement: Statement) -> BackfillGuard:
         str(options.topic),
         is_dynamic=_is_dynamic(options, statement),
         is_explicit=is_dynamic(mode) or statement.overwrites_partitions,
+        names_columns=bool(options.partitioned_by),
         time_zone=statement.time_zone,
         has_static_option=bool(mode) and not is_dynamic(mode),
     )
@@ -194,10 +195,8 @@ def _plan_overwrite(options: SinkOptions, schema: StructType, statement: Stateme
             draft = Swap.begin(store, name, "create", **target.definition()).draft
         except TopicExists:  # another load has just created it
             return _plan_overwrite(options, schema, statement)
-        named_columns = resolve_columns(options.partitioned_by, target.target_schema)
-        return with_plan(
-            target, _plan_first_load(draft, where, named_columns if _is_dynamic(options, statement) else [])
-        )
+        dynamic_columns = target.partition_columns if _is_dynamic(options, statement) else ()
+        return with_plan(target, _plan_first_load(draft, where, dynamic_columns))
     if where is None:
         target = replace(target, guard=_guard(options, statement))
     old_topic = store.topic_by_id(target.topic_id)
@@ -262,7 +261,7 @@ def _dynamic_columns(
         raise InvalidArgument("an overwrite takes either a condition or partitionOverwriteMode=dynamic; remove one")
     if where is not None or not _is_dynamic(options, statement):
         return []
-    return resolve_columns(options.partitioned_by, target.target_schema) or partition_columns(old_topic)
+    return list(target.partition_columns) or partition_columns(old_topic)
 
 
 def _resolve_condition(target: Destination, statement_where: Predicate | None) -> Predicate | None:

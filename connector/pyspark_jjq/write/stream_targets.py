@@ -1,16 +1,18 @@
-"""Finds the tables whose partitioning is unknown, because Spark may have dropped the `partitionBy` of their stream.
+"""Finds how the streams that fill a table are partitioned.
 
-That happens to a `format("jjq")` stream without `register`, and to that of a release before 0.16.0.
+Spark drops the `partitionBy` of a `format("jjq")` stream without `register`, and of a release before 0.16.0. The
+partitioning of such a stream is unknown.
 """
 
 from __future__ import annotations
 
 import contextlib
 import logging
+from typing import NamedTuple
 
-from jjq import Forbidden, JjqError, Store, Topic
-from jjq.integration import RunId, TableQuery
-from pyspark_jjq.write.partition_columns import DECLARATION_SQL, is_partitioned, set_property
+from jjq import Forbidden, InvalidArgument, JjqError, Store, Topic
+from jjq.integration import PartitionColumn, RunId, TableQuery
+from pyspark_jjq.write.partition_columns import declaration_sql, is_partitioned, resolve_columns, set_property
 
 log = logging.getLogger("jjq.spark")
 
@@ -34,22 +36,33 @@ def record_real_time_partitioning(store: Store, topic: Topic, *, is_known: bool)
             "has a partitionBy, declare those columns with %s",
             topic.name,
             error,
-            DECLARATION_SQL,
+            declaration_sql(topic.name),
         )
 
 
-def has_unknown_partitioning(store: Store, topic: Topic) -> bool:
-    """Return whether a stream fills the table whose author may wrongly believe that the table is partitioned."""
-    if _is_real_time_target(topic):
-        return True
+class StreamPartitioning(NamedTuple):
+    """The partition columns of all streams that fill a table."""
+
+    columns: list[PartitionColumn]
+    is_unknown: bool  # some stream may have further ones
+
+
+def find_stream_partitioning(store: Store, topic: Topic) -> StreamPartitioning:
     if store.backend.features().table_queries:
         queries = store.backend.writer_positions().table_queries(topic.id)
     else:
         queries = _queries_from_older_broker(store, topic)
+    columns = []
+    is_unknown = _is_real_time_target(topic)
     for query in queries:
-        if query.has_unknown_partitioning and not any(_is_restart(other_query, query) for other_query in queries):
-            return True
-    return False
+        if any(_is_restart(other_query, query) for other_query in queries):
+            continue
+        if query.has_unknown_partitioning and not query.partition_columns:
+            is_unknown = True
+        for term in query.partition_columns:
+            with contextlib.suppress(InvalidArgument):  # an overwrite has since dropped the column
+                columns += resolve_columns(term, topic.schema)
+    return StreamPartitioning(list(dict.fromkeys(columns)), is_unknown)
 
 
 def _is_real_time_target(topic: Topic) -> bool:

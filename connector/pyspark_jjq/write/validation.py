@@ -42,7 +42,7 @@ from pyspark_jjq.write.columns import (
     timestamp_column,
 )
 from pyspark_jjq.write.destination import Destination, KafkaDestination, SchemaDestination, check_producer_time
-from pyspark_jjq.write.partition_columns import stream_partitioning, undeclared_columns
+from pyspark_jjq.write.partition_columns import resolve_columns, stream_partitioning, undeclared_columns
 
 
 def resolve_destination(
@@ -69,7 +69,7 @@ def resolve_destination(
     if streaming and options.replace_where is not None:
         raise InvalidArgument("replaceWhere is for batch writes; use it in foreachBatch")
     options = replace(options, overwrite_schema=options.overwrite_schema and overwrite and not streaming)
-    target = _choose_destination(options, schema, streaming)
+    target = _choose_destination(options, schema, streaming, overwrite)
     if streaming and overwrite and target.options.sequence_by is not None:
         raise InvalidArgument(
             f"complete mode cannot replace the table of topic {options.topic!r}, because rows with a higher "
@@ -97,7 +97,7 @@ def _with_deleted(options: SinkOptions, schema: StructType, stored_names: Collec
     return StructType([*schema, StructField(DELETED, BooleanType())])
 
 
-def _choose_destination(options: SinkOptions, schema: StructType, streaming: bool) -> Destination:
+def _choose_destination(options: SinkOptions, schema: StructType, streaming: bool, overwrite: bool) -> Destination:
     """Look up the topic, check the options and columns against it, and choose the kind of target."""
     store = _find_store(options)
     if options.topic is None:
@@ -127,7 +127,7 @@ def _choose_destination(options: SinkOptions, schema: StructType, streaming: boo
         if name in options.settings and topic.config.changed({name: options.settings[name]}) != topic.config
     ]
     return replace(
-        _with_partition_columns(target, topic),
+        _with_partition_columns(target, topic, streaming=streaming, overwrite=overwrite),
         plan=plan_append(topic),
         topic_id=topic.id,
         table_id=topic.row.table_id,
@@ -135,15 +135,20 @@ def _choose_destination(options: SinkOptions, schema: StructType, streaming: boo
     )
 
 
-def _with_partition_columns(target: Destination, topic: Topic | None) -> Destination:
-    """Add the columns that the write declares. A stream's partitionBy never fails it, unlike the option partitionedBy."""
+def _with_partition_columns(
+    target: Destination, topic: Topic | None, *, streaming: bool = False, overwrite: bool = False
+) -> Destination:
+    """Add the columns that the write names. A stream's partitionBy never fails it, unlike the option partitionedBy."""
     options = target.options
-    if options.partitioned_by or not options.stream_columns:
-        return replace(target, new_partitioning=undeclared_columns(options, target.target_schema, topic))
     try:
-        options = replace(options, partitioned_by=stream_partitioning(options.stream_columns, target.target_schema))
-        return replace(target, new_partitioning=undeclared_columns(options, target.target_schema, topic))
+        text = options.partitioned_by or stream_partitioning(options.stream_columns or (), target.target_schema)
+        columns = resolve_columns(text, target.target_schema)
+        target = replace(target, partition_columns=tuple(columns))
+        new_partitioning = undeclared_columns(columns, topic, options, streaming=streaming, overwrite=overwrite)
+        return replace(target, new_partitioning=new_partitioning)
     except InvalidArgument as error:
+        if options.partitioned_by:
+            raise
         return replace(target, partitioning_problem=error.message)
 
 

@@ -490,6 +490,7 @@ class StreamWriter(DataSourceStreamArrowWriter):
         record = replace(record, is_to_table=self.is_table)
         record = replace(record, is_complete=self.is_complete)
         record = replace(record, knows_partitioning=self.target.knows_partitioning)
+        record = replace(record, partition_columns=tuple(map(str, self.target.partition_columns)))
         if record.resumed_at and self.target.is_new:
             raise TopicNotFound(
                 f"writer {writer!r} has committed before, but topic {self.options.topic!r} does not exist. If it was "

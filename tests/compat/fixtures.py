@@ -18,8 +18,10 @@ import pyarrow as pa
 
 import jjq
 from tests.compat import (
+    added_key_fixture,
     continued_fixture,
     corrected_fixture,
+    counted_fixture,
     feed_fixture,
     json_fixture,
     kept_fixture,
@@ -201,6 +203,39 @@ def write_partitioned_checkpoint(directory: Path, release: Release) -> None:
     """The numbers 0 to 7, two for each day, are in a table with `days(ts)` and in one that a stream has partitioned."""
     copy_numbers(directory, "partitioned")
     pack(release, "partitioned_checkpoint", directory)
+
+
+def write_partition_by_checkpoints(directory: Path, release: Release) -> None:
+    """Three `format("jjq")` streams have copied the numbers 0 to 7, two for each day.
+
+    After `register`, `by_day` ran with `partitionBy`, and `unpartitioned` without. `unregistered` ran with `partitionBy`
+    but without `register`, so the partitioning of its table is unknown.
+    """
+    for job in ("by_day", "unpartitioned", "unregistered"):
+        copy_numbers(directory / job, job)
+    pack(release, "partition_by_checkpoints", directory)
+
+
+def write_added_key_store(directory: Path, release: Release) -> None:
+    added_key_fixture.fill(str(directory / "store"))
+    pack(release, "added_key_store", directory)
+
+
+def write_added_key_shared_store(directory: Path, release: Release) -> None:
+    with backed_up(directory) as url:
+        added_key_fixture.fill(url)
+    pack(release, "added_key_shared_store", directory)
+
+
+def write_counted_store(directory: Path, release: Release) -> None:
+    counted_fixture.fill(str(directory / "store"), directory)
+    pack(release, "counted_store", directory)
+
+
+def write_counted_shared_store(directory: Path, release: Release) -> None:
+    with backed_up(directory) as url:
+        counted_fixture.fill(url, directory)
+    pack(release, "counted_shared_store", directory)
 
 
 def write_backdated_store(directory: Path, release: Release) -> None:

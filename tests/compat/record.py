@@ -31,6 +31,8 @@ FIXTURES = {
         *("backdated_store", "backdated_shared_store", "resumed_checkpoint"),
         *("partitioned_checkpoint", "rewound_checkpoint"),
         *("json_store", "json_shared_store", "revived_store", "revived_shared_store"),
+        *("added_key_store", "added_key_shared_store", "counted_store", "counted_shared_store"),
+        "partition_by_checkpoints",
     )
 }
 # Saved exactly as observed.

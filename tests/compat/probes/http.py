@@ -1,5 +1,6 @@
 """HTTP routes, parameters, responses and metrics."""
 
+import gzip
 import json
 import re
 import string
@@ -23,6 +24,16 @@ MEDIA_TYPES = {
     "json": "application/json",
     "ndjson": "application/x-ndjson",
     "text": "text/plain",
+}
+# Body types that need more headers than their media type.
+REQUEST_HEADERS = {
+    "cloudevent": {
+        "content-type": MEDIA_TYPES["json"],
+        "ce-specversion": "1.0",
+        "ce-subject": "Z%C3%BCrich",
+        "x-delivery": "7",
+    },
+    "gzip": {"content-type": MEDIA_TYPES["json"], "content-encoding": "gzip"},
 }
 KEYS_ONLY = ("/api/maintain", "/api/verify", "/api/stats/stream", "/info")
 HEADERS = ("content-type", "cache-control", "accept-ranges", "allow", "location", "retry-after", "x-nsq-content-type")
@@ -81,9 +92,17 @@ def first_event(response: httpx.Response) -> dict[str, Any]:
     return event
 
 
+def request_headers(method: str, kind: str) -> dict[str, str]:
+    if kind in REQUEST_HEADERS:
+        return REQUEST_HEADERS[kind]
+    return {"accept" if method == "GET" else "content-type": MEDIA_TYPES[kind]} if kind else {}
+
+
 def send(client: httpx.Client, method: str, target: str, kind: str = "", body: str = "") -> dict[str, Any]:
-    headers = {"accept" if method == "GET" else "content-type": MEDIA_TYPES[kind]} if kind else {}
+    headers = request_headers(method, kind)
     content = body.replace("\\n", "\n").encode()
+    if kind == "gzip":
+        content = gzip.compress(content)
     if kind == "arrow" and method == "POST":
         sink = pa.BufferOutputStream()
         with pa.ipc.new_stream(sink, TABLE.schema) as writer:

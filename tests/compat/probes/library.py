@@ -32,6 +32,7 @@ from tests.compat.harness import (
     V0_12,
     V0_13,
     V0_15,
+    V0_16,
     Release,
     broker,
     release_named,
@@ -406,12 +407,64 @@ def chosen_revivals(store: jjq.Store) -> Steps:
         yield "records that are due", [delivery.record.value for delivery in channel.receive(9)]
 
 
+def since_0_16(store: jjq.Store) -> Steps:
+    yield from added_keys(store)
+    yield from frames_as_lists(store)
+    yield from structs_as_json(store)
+
+
+def added_keys(store: jjq.Store) -> Steps:
+    store.create_topic("unkeyed", schema=TABLE.schema).push_table(TABLE)
+    topic = store.alter_topic("unkeyed", key="city", partitions=2, history="7 days")
+    yield "add a key", [topic.key, topic.partitions, topic.config.to_dict(), topic.get("Lima")]
+    yield "add the same key again", store.alter_topic("unkeyed", key="city").id == topic.id
+    yield "change an added key", failure(lambda: store.alter_topic("unkeyed", key="number"))
+    yield "revert an added key", store.revert_topic("unkeyed").key
+
+    store.create_topic("repeating", schema=TABLE.schema).push_table(pa.concat_tables([TABLE, TABLE]))
+    yield "add a key that repeats", failure(lambda: store.alter_topic("repeating", key="city"))
+
+    store.create_topic("consumed", schema=TABLE.schema).push_table(TABLE)
+    with store.create_subscriber("consumed", "blocking"):
+        yield "add a key beside a subscriber", failure(lambda: store.alter_topic("consumed", key="city"))
+
+
+def frames_as_lists(store: jjq.Store) -> Steps:
+    import pandas as pd
+    import polars as pl
+
+    topic = store.create_topic("listed", schema=TABLE.schema, key="city")
+    topic.push_table(TABLE)
+    yield "long list in params", topic.count(where="number IN ?", params=[list(range(2, 50_000))])
+    cities = {"city": ["Oslo", "Lima", "Rome"]}
+    lists = {
+        "pandas frame": pd.DataFrame(cities),
+        "Polars series": pl.Series(cities["city"]),
+        "Arrow array": pa.array(cities["city"]),
+    }
+    for kind, values in lists.items():
+        yield f"{kind} in params", topic.read(where="city NOT IN ?", params=[values])
+        yield f"{kind} of keys", topic.get_many(values).to_pylist()
+    yield "frame of column names", topic.read(columns=pl.DataFrame({"name": ["number"]}))
+
+
+def structs_as_json(store: jjq.Store) -> Steps:
+    import polars as pl
+
+    topic = store.create_topic("structured", schema={"details": dict})
+    rows = [{"details": {"city": "東京", "numbers": [1, None]}}]
+    topic.push_table(pa.Table.from_pylist(rows))
+    topic.push_table(pl.DataFrame(rows))
+    yield "structs in a JSON column", topic.read()
+    yield "text that is not a JSON object", failure(topic.push, {"details": "ping"})
+
+
 def observe(store: jjq.Store, release: Release) -> dict[str, Any]:
     with store:
         groups = [topics, transactions, consumers, administration]
         added = {V0_2: since_0_2, V0_3: since_0_3, V0_4: since_0_4, V0_5: since_0_5, V0_6: since_0_6, V0_7: since_0_7}
         added |= {V0_8: since_0_8, V0_9: since_0_9, V0_10: since_0_10, V0_11: since_0_11, V0_12: since_0_12}
-        added |= {V0_13: since_0_13, V0_15: since_0_15}
+        added |= {V0_13: since_0_13, V0_15: since_0_15, V0_16: since_0_16}
         groups += [group for first, group in added.items() if release >= first]
         return {name: plain(value) for group in groups for name, value in group(store)}
 

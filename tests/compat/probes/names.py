@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import jjq
-from tests.compat.harness import LATEST, V0_1, V0_3, V0_4, V0_5, V0_6, V0_7, V0_10, Release, broker
+from tests.compat.harness import LATEST, V0_1, V0_3, V0_4, V0_5, V0_6, V0_7, V0_10, V0_16, Release, broker
 from tests.compat.probes.library import TABLE, plain
 
 MODULE_NAMES = {
@@ -41,7 +41,7 @@ MODULE_NAMES = {
 DOCUMENTED_SINCE_0_2 = ("jjq.migration:migrate", "jjq.recovery:repair", "jjq.recovery:restore", "jjq.recovery:verify")
 DOCUMENTED_SINCE_0_4 = ("jjq.migration:upgrade", "pyspark_jjq:decode", "pyspark_jjq:register_catalog")
 # Programs do not call these constructors. Spark defines the data source's.
-NOT_CONSTRUCTED = ("pyspark_jjq:DefaultSource", "jjq:Delivery", "jjq:TopicReader")
+NOT_CONSTRUCTED = ("pyspark_jjq:DefaultSource", "pyspark_jjq:Table", "jjq:Delivery", "jjq:TopicReader")
 # Members whose signatures use these types are not pinned.
 INTERNAL_TYPES = re.compile(r"\b(Append|Batch|Facts|Lease|Listener|LogReader|Segment|\w+Row)\b")
 PUBLIC_VALUES = (str, int, float, tuple, Path, jjq.Store, jjq.Topic, jjq.config.TopicConfig)
@@ -101,6 +101,7 @@ def names(_: Path, release: Release) -> dict[str, Any]:
     paths += ["jjq.recovery:backup"] if release >= V0_5 else ()
     paths += ["jjq.recovery:restore_backup"] if release >= V0_6 else ()
     paths += ["pyspark_jjq:register"] if release >= V0_7 else ()
+    paths += ["pyspark_jjq:lookup", "pyspark_jjq:Table"] if release >= V0_16 else ()
     found, first_paths = {}, {}
     for path in paths:
         subject = pkgutil.resolve_name(path)

@@ -6,7 +6,7 @@ import os
 import sys
 from pathlib import Path
 
-from pyspark.errors import StreamingQueryException
+from pyspark.errors import PySparkException, StreamingQueryException
 from pyspark.sql import DataFrame, SparkSession
 
 import pyspark_jjq
@@ -113,7 +113,41 @@ def with_backfills(rows: DataFrame, store: str, checkpoint: str) -> None:
         _with_days(spark.sql("SELECT 3L AS number")).writeTo(table).overwritePartitions()
 
 
+def with_partition_by(rows: DataFrame, store: str, checkpoint: str, columns: tuple[str, ...] = ("day",)) -> None:
+    """Streams into `sink`. Spark drops the `partitionBy` unless this process has called `register`."""
+    writer = _with_days(rows).writeStream.format("jjq").trigger(availableNow=True)
+    if columns:
+        writer = writer.partitionBy(*columns)
+    writer.start(store, topic="sink", checkpointLocation=checkpoint).awaitTermination()
+
+
+def after_register(rows: DataFrame, store: str, checkpoint: str, columns: tuple[str, ...]) -> None:
+    pyspark_jjq.register(rows.sparkSession)
+    reader = rows.sparkSession.readStream.format("jjq").options(topic="source", startingOffsets="earliest")
+    with_partition_by(reader.load(store, maxOffsetsPerTrigger=4), store, checkpoint, columns)
+
+
+def with_backfill(rows: DataFrame, store: str, checkpoint: str) -> None:
+    """Overwrites `sink` dynamically with the number 3, which belongs to the second day."""
+    spark = rows.sparkSession.newSession()
+    pyspark_jjq.register_catalog(spark, "jjq", path=store)
+    _with_days(spark.sql("SELECT 3L AS number")).writeTo("jjq.sink").overwritePartitions()
+
+
+def with_refused_backfill(rows: DataFrame, store: str, checkpoint: str) -> None:
+    """Prints the error of a dynamic overwrite."""
+    try:
+        with_backfill(rows, store, checkpoint)
+    except PySparkException as error:
+        print(error)
+
+
 JOBS = {
+    "by_day": functools.partial(after_register, columns=("day",)),
+    "unpartitioned": functools.partial(after_register, columns=()),
+    "unregistered": with_partition_by,
+    "backfill": with_backfill,
+    "refused_backfill": with_refused_backfill,
     "partitioned": with_partition_columns,
     "backfills": with_backfills,
     "resumable": with_resumable_writer,

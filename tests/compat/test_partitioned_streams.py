@@ -1,0 +1,69 @@
+"""A release's `format("jjq")` streams continue, and dynamic overwrites of their tables follow their `partitionBy`."""
+
+import pytest
+
+import jjq
+from tests.compat.harness import V0_16, run_python, since
+from tests.support.stores import assert_intact
+
+pytestmark = pytest.mark.parametrize("release", since(V0_16), ids=str)
+
+
+def run_jobs(*jobs):
+    """Run pairs of a job and its directory in one Spark session, and return what they print."""
+    return run_python("-m", "tests.compat.probes.query", *(f"{job}={directory}" for job, directory in jobs))
+
+
+def read_numbers(directory):
+    assert_intact(directory / "store")
+    with jjq.open(directory / "store", maintenance=False) as store:
+        return sorted(store.topic("sink").read().read_all()["number"].to_pylist())
+
+
+def forget_last_commit(directory):
+    """Make Spark repeat the last micro-batch, which is already in the table, as it would after a crash."""
+    (directory / "checkpoint/commits/1").unlink()
+
+
+@pytest.mark.parametrize("stream", ["by_day", "unpartitioned", "unregistered"])
+def test_table_has_the_streams_rows(release, tmp_path, stream):
+    assert read_numbers(release.unpack("partition_by_checkpoints", tmp_path) / stream) == list(range(8))
+
+
+@pytest.mark.spark
+@pytest.mark.usefixtures("tuned_spark")
+@pytest.mark.sampled(2, each="stream")
+@pytest.mark.parametrize(
+    ("stream", "backfilled_first", "resumed_first"),
+    [
+        pytest.param("by_day", [0, 1, 3, 4, 5, 6, 7, 8, 9], [0, 1, 3, 4, 5, 6, 7, 8, 9], id="by_day"),
+        # Without partition columns, a dynamic overwrite replaces all rows.
+        pytest.param("unpartitioned", [3, 8, 9], [3], id="unpartitioned"),
+    ],
+)
+def test_stream_resumes_before_and_after_a_backfill(release, tmp_path, stream, backfilled_first, resumed_first):
+    copies = [release.unpack("partition_by_checkpoints", tmp_path / name) / stream for name in ("a", "b", "c")]
+    only_resumed, backfilled_then_resumed, resumed_then_backfilled = copies
+    forget_last_commit(only_resumed)
+    run_jobs(
+        (stream, only_resumed),
+        ("backfill", backfilled_then_resumed),
+        (stream, backfilled_then_resumed),
+        (stream, resumed_then_backfilled),
+        ("backfill", resumed_then_backfilled),
+    )
+    assert read_numbers(only_resumed) == list(range(10))
+    assert read_numbers(backfilled_then_resumed) == backfilled_first
+    assert read_numbers(resumed_then_backfilled) == resumed_first
+
+
+@pytest.mark.spark
+@pytest.mark.usefixtures("tuned_spark")
+@pytest.mark.sampled(1)
+def test_backfill_is_refused_until_a_stream_without_register_has_resumed_with_it(release, tmp_path):
+    refused, resumed = (release.unpack("partition_by_checkpoints", tmp_path / name) / "unregistered" for name in "ab")
+    forget_last_commit(resumed)
+    output = run_jobs(("refused_backfill", refused), ("by_day", resumed), ("backfill", resumed))
+    assert "InvalidArgument" in output
+    assert read_numbers(refused) == list(range(8))
+    assert read_numbers(resumed) == [0, 1, 3, 4, 5, 6, 7, 8, 9]

@@ -125,6 +125,20 @@ def test_wide_inputs_of_a_column_are_not_shuffled(spark, store, trace, tmp_path)
     assert stored(store) == [(number, "10240") for number in range(200)]
 
 
+@either_clause
+@pytest.mark.parametrize(
+    "condition", ["traced(a.id) > 0", "a.id > (SELECT min(id) FROM range(9))"], ids=["udf", "subquery"]
+)
+def test_filter_of_the_source_still_reaches_the_other_side_of_its_join(spark, store, trace, clauses, condition):
+    tables = "range(9) a JOIN (SELECT id, md5(string(id)) AS name FROM range(5000)) b ON a.id = b.id"
+    source = f"SELECT a.id, left(b.name, 1) AS name FROM {tables} WHERE a.id = 4 AND {condition}"
+    earlier_bytes = shuffled_bytes(spark)
+    with with_setting(spark, "spark.sql.autoBroadcastJoinThreshold", -1):
+        spark.sql(f"MERGE INTO jjq.users t USING ({source}) s ON t.id = s.id {clauses}")
+    assert shuffled_bytes(spark) - earlier_bytes < 20_000  # all names have 160 KB
+    assert stored(store) == [ANN, BOB, CY, (4, "a")]
+
+
 def test_edits_of_a_table_without_a_key_stay_in_order_if_the_statement_is_optimised_again(spark, store, trace):
     table = store.create_topic("t", schema={"id": int, "name": str}, partitions=2)
     for partition in range(2):
@@ -230,11 +244,12 @@ def test_source_whose_python_udf_fails_does_not_run_again(spark, store, trace):
     assert trace.take() == {"0": 1}
 
 
-def test_python_error_in_a_row_that_only_an_inferred_filter_drops_does_not_fail_the_statement(spark, store):
+def test_udf_gets_no_null_key_that_an_inferred_filter_drops(spark, store):
     spark.udf.register("is_positive", lambda number: number > 0, "boolean")  # it fails for a null
     store.create_topic("ids", schema={"id": int}).push_many([{"id": None}, {"id": 1}])
     source = "SELECT id FROM jjq.ids WHERE is_positive(id)"
-    assert run_merge(spark, f"MERGE INTO jjq.users t USING ({source}) s ON t.id = s.id WHEN MATCHED THEN DELETE")
+    statement = f"MERGE INTO jjq.users t USING ({source}) s ON t.id = s.id WHEN MATCHED THEN DELETE"
+    assert run_merge(spark, statement) == "filter"
     assert stored(store) == [BOB, CY]
 
 

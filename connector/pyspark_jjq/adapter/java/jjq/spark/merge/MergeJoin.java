@@ -210,7 +210,7 @@ final class MergeJoin {
     return new Project(PlanNodes.seq(sourceColumns), source.plan);
   }
 
-  private LogicalPlan target() {
+  LogicalPlan target() {
     return PlanNodes.child(join, targetSide);
   }
 
@@ -221,6 +221,14 @@ final class MergeJoin {
   /** Spark allows no subquery in ON, so this one comes from the source. */
   boolean targetHasSubquery() {
     return !target().subqueriesAll().isEmpty() || PlanNodes.has(target(), "Join");
+  }
+
+  /** Whether the same join in another plan has divided ON alike, and has the same columns. */
+  boolean canTakeTargetOf(MergeJoin other) {
+    Expression condition = (Expression) join.condition().get();
+    return join.joinType().equals(other.join.joinType())
+        && condition.semanticEquals((Expression) other.join.condition().get())
+        && target().outputSet().equals(other.target().outputSet());
   }
 
   /** Returns the rest of the statement, which can only be inspected. */

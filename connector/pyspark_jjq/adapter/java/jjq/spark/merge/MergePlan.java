@@ -49,15 +49,32 @@ final class MergePlan {
    *
    * <p>From `t.id = s.id` and the source's filter `is_due(s.id)`, Spark infers the filter
    * `is_due(t.id)`. If that copy gives another answer, it drops a matching row, and the MERGE
-   * inserts a duplicate. A copy looks like a condition of ON, so no filter may be removed.
+   * inserts a duplicate. A copy looks like a condition of ON, so no filter may be removed. Instead,
+   * the target's side comes from a plan without inferred filters. The source keeps its own, which
+   * can spare it most of a join.
    */
   MergePlan withoutCopiedFilters() {
+    boolean mayHaveCopies = false;
     for (int i = 0; i < joins.size(); i++) {
-      if (join(i).targetCallsUdf() || join(i).targetHasSubquery()) {
-        return optimizeWithout("InferFiltersFromConstraints", "InjectRuntimeFilter");
-      }
+      mayHaveCopies |= join(i).targetCallsUdf() || join(i).targetHasSubquery();
     }
-    return this;
+    if (!mayHaveCopies) {
+      return this;
+    }
+    MergePlan plainPlan = optimizeWithout("InferFiltersFromConstraints", "InjectRuntimeFilter");
+    // Spark prunes the source only by a plan that equals the target's side.
+    boolean isPruned = MergeSource.isPrunedBy(root, table()) && join(0).gainsFromBroadcast();
+    if (isPruned || prunesByInserts() || plainPlan.joins.size() != joins.size()) {
+      return plainPlan;
+    }
+    LogicalPlan newRoot = root;
+    for (int i = 0; i < joins.size(); i++) {
+      if (!join(i).canTakeTargetOf(plainPlan.join(i))) {
+        return plainPlan;
+      }
+      newRoot = PlanNodes.substitute(newRoot, join(i).target(), plainPlan.join(i).target());
+    }
+    return new MergePlan(newRoot, command, write, excludedRules);
   }
 
   /** Returns a plan whose join stays above the whole source. */

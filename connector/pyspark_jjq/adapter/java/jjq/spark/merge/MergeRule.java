@@ -84,13 +84,13 @@ public final class MergeRule extends Rule {
   }
 
   private static LogicalPlan rewrite(MergePlan sparksPlan, TopicWrite write) {
-    MergePlan plan = sparksPlan.withoutCopiedFilters();
+    MergePlan plan = sparksPlan;
     if (plan.isSplit() && !plan.prunesByInserts()) {
       MergePlan wholePlan = plan.withWholeSource();
       String reason =
           wholePlan.joins.size() == 1 ? reasonToScan(wholePlan, wholePlan.join(0)) : INSEPARABLE;
       if (reason != null) {
-        return plan.withNote(FULL_SCAN + reason);
+        return plan.withoutCopiedFilters().withNote(FULL_SCAN + reason);
       }
       // The whole source would also call a later UDF for the rows that are not inserted.
       if (!plan.callsUdfAfterJoins() || wholePlan.join(0).source.repeatsUdf()) {
@@ -98,23 +98,25 @@ public final class MergeRule extends Rule {
       }
     }
     try {
-      return limitEachJoin(plan, write);
+      return limitEachJoin(plan.withoutCopiedFilters(), write);
     } catch (SourceFailure failure) {
       checkMayRunAgain(plan, failure.getCause(), plan != sparksPlan);
-      return sparksPlan.withNote(FULL_SCAN + "a row of the source has an error");
+      return sparksPlan
+          .withoutCopiedFilters()
+          .withNote(FULL_SCAN + "a row of the source has an error");
     }
   }
 
   /**
    * Raises the source's error, unless it concerns a value that Spark's own plan may never need.
-   * That plan calls Python's functions for the same rows, unless the statement was optimised again.
+   * That plan calls Python's functions for the same rows, unless it divides a whole source.
    */
-  private static void checkMayRunAgain(MergePlan plan, Throwable error, boolean isReplanned) {
+  private static void checkMayRunAgain(MergePlan plan, Throwable error, boolean isWholeSource) {
     String sqlState =
         error instanceof SparkThrowable ? ((SparkThrowable) error).getSqlState() : null;
     boolean mayRunAgain = sqlState != null && sqlState.matches(VALUE_ERRORS);
     if (error instanceof PythonException) {
-      mayRunAgain = isReplanned;
+      mayRunAgain = isWholeSource;
     }
     boolean mayCallUserCode = false;
     for (int i = 0; i < plan.joins.size(); i++) {

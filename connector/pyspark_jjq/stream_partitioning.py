@@ -1,6 +1,6 @@
-"""Passes the `partitionBy` of a `format("jjq")` stream to its sink, because Spark drops it.
+"""Passes the `partitionBy` of a stream to its sink. Spark drops it, unless `toTable` creates the table.
 
-PySpark's stream writer is wrapped so that it remembers its format and columns, and adds them as an option in `start`.
+PySpark's stream writer is wrapped so that it remembers its format and columns, and adds them as an option at its start.
 """
 
 from __future__ import annotations
@@ -41,6 +41,7 @@ def wrap_stream_writer(*, is_connect: bool) -> None:
         writer_class.format = _wrap_format(writer_class.format)
         writer_class.partitionBy = _wrap_partition_by(writer_class.partitionBy)
         writer_class.start = _wrap_start(writer_class.start, "_session" if is_connect else "_spark")
+        writer_class.toTable = _wrap_to_table(writer_class.toTable)
         writer_class.__init__ = _wrap_constructor(writer_class.__init__)
 
 
@@ -108,3 +109,19 @@ def _wrap_start(method: _Method, session_attribute: str) -> _Method:
         return method(self, *arguments, **keywords)
 
     return start
+
+
+def _wrap_to_table(method: _Method) -> _Method:
+    signature = inspect.signature(method)
+
+    @functools.wraps(method)
+    def to_table(self: Any, *arguments: Any, **keywords: Any) -> Any:
+        if state := _state_of(self):
+            columns = signature.bind(self, *arguments, **keywords).arguments.get("partitionBy")
+            if columns is not None:
+                self.partitionBy(columns)
+            if state.columns:  # other catalogs ignore the option
+                self.option(STREAM_COLUMNS_OPTION, json.dumps(list(map(str, state.columns))))
+        return method(self, *arguments, **keywords)
+
+    return to_table

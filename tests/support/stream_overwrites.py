@@ -75,6 +75,22 @@ def backfill_keeps_the_other_partitions(streams):
     streams.check_each("parts", writes, [ANN, CY, NEW_BOB])
 
 
+def backfill_is_refused_after_to_table_has_gained_a_column(streams):
+    def run_stream(**columns):
+        writer = streams.spark.readStream.table("jjq.log").writeStream.trigger(availableNow=True)
+        writer.toTable("jjq.gained", checkpointLocation=str(streams.directory / "gained"), **columns).awaitTermination()
+
+    run_stream(partitionBy="name")
+    streams.spark.sql("INSERT INTO jjq.log VALUES (5, 'Bob')")
+    run_stream(partitionBy=["name", "id"])
+    streams.store.overwrite_topic("log", PEOPLE)
+    with pytest.raises(Exception, match="'name,id'"):
+        streams.new_rows().writeTo("jjq.gained").overwritePartitions()
+    streams.spark.sql(f"ALTER TABLE jjq.gained SET TBLPROPERTIES ('{PARTITIONED_BY}' 'name,id')")
+    streams.new_rows().writeTo("jjq.gained").overwritePartitions()
+    assert stored(streams.store, "gained") == [ANN, BOB, CY, NEW_BOB, (5, "Bob")]
+
+
 def ignored_static_option_warns_and_its_advice_replaces_all_rows(streams):
     streams.writer("days").format("jjq").start(streams.store.location, partitionBy="name").awaitTermination()
     streams.spark.conf.set(SESSION_MODE, "dynamic")
@@ -133,6 +149,7 @@ def unknown_partitioning_refuses_only_explicit_dynamic_overwrites(streams):
 CHECKS = {
     every_spelling_declares_the_columns: 0,
     backfill_keeps_the_other_partitions: 0,
+    backfill_is_refused_after_to_table_has_gained_a_column: 1,  # for the ignored partitionBy
     ignored_static_option_warns_and_its_advice_replaces_all_rows: 1,
     table_without_partitions_takes_every_overwrite: 7,  # lost timestamps, streamed rows, and each explicit request
     unknown_partitioning_refuses_only_explicit_dynamic_overwrites: 2,  # for the plain insertInto, and the last write

@@ -10,7 +10,6 @@ from pyspark_jjq import versions
 from pyspark_jjq.options.parse import BROKER_OPTIONS, COLUMN_OPTIONS, parse_sink, parse_source
 from pyspark_jjq.options.selection import OPTIONS as SELECTION_OPTIONS
 from pyspark_jjq.options.values import suggest_name
-from pyspark_jjq.stream_partitioning import STREAM_COLUMNS_OPTION
 
 CONNECTION_OPTIONS = ("path", "url", "data", *(option.name for option in BROKER_OPTIONS))
 CLAUSE_OPTION = (
@@ -81,7 +80,6 @@ class CatalogOptions:
     def for_write(self, topic: str, raw_options: Mapping[str, str]) -> dict[str, str]:
         """Return the sink options of a write. Raises InvalidArgument."""
         options = _check_options(raw_options, _FIXED_OPTIONS)
-        options.pop(STREAM_COLUMNS_OPTION, None)  # left by an earlier `start` of the same stream writer
         if options.pop("asyncprogresstrackingenabled", "false").lower() != "false":  # real-time mode needs it to be off
             raise InvalidArgument("a write to a table needs asyncProgressTrackingEnabled to be false")
         return options | self._sink_options(topic) | {"createtopic": "false"}

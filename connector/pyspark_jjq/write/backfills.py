@@ -160,7 +160,7 @@ def _full_replacement(topic: Topic) -> str:
     return f"this dynamic overwrite replaced all rows of table {topic.name!r}; `jjq topic restore` undoes that"
 
 
-def _remedies(topic: Topic, columns: str = "day") -> str:
+def _remedies(topic: Topic, columns: str = "COLUMN") -> str:
     return (
         f'To replace only the written values, name their columns with .option("partitionedBy", "{columns}") in this '
         f"write, or declare them with {declaration_sql(topic.name, columns)}. To replace all rows, give save() the "

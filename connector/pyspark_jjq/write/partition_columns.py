@@ -88,7 +88,7 @@ def property_text(columns: Iterable[PartitionColumn]) -> str:
     return ",".join(map(str, columns))
 
 
-def declaration_sql(topic_name: str, text: str = "day") -> str:
+def declaration_sql(topic_name: str, text: str = "COLUMN") -> str:
     """Return the statement that gives a table these partition columns."""
     return property_statement(table_in_sql(topic_name), f"'{PARTITIONED_BY}'", text)
 
@@ -113,8 +113,8 @@ def undeclared_columns(
         return ""
     raise InvalidArgument(
         f"this write is partitioned by {property_text(columns)}, but table {topic.name!r} by "
-        f"{property_text(declared_columns)}; name the table's columns, or first change them with "
-        f"{declaration_sql(topic.name, property_text(columns))}"
+        f"{property_text(declared_columns)}; name the table's columns. To let every dynamic overwrite replace rows by "
+        f"{property_text(columns)} instead, first run {declaration_sql(topic.name, property_text(columns))}"
     )
 
 

@@ -2,6 +2,7 @@
 
 import json
 import re
+from datetime import date, timedelta
 
 import pyarrow as pa
 import pytest
@@ -149,6 +150,16 @@ def test_backfill_ignores_the_columns_that_a_restarted_stream_has_given_up(store
     micro_batch(sink(store, **partition_by("day")), [region_rows((3, 2, "east"))], 1)
     backfill(store, region_rows((4, 1, "east")))
     assert ids(store) == [3, 4]
+
+
+def test_declared_period_covers_the_column_of_a_stream(store):
+    def dated_rows(number, *days):
+        return pa.record_batch({"id": [number] * len(days), "day": [date(2026, 1, 1) + timedelta(day) for day in days]})
+
+    store.create_topic("t", schema=dated_rows(0, 0).schema, properties={PARTITIONED_BY: "months(day)"})
+    micro_batch(sink(store, **partition_by("day")), [dated_rows(1, 0, 1, 40)])
+    backfill(store, dated_rows(2, 2))
+    assert ids(store) == [1, 2]
 
 
 def test_batch_write_may_name_some_of_the_tables_columns(store, caplog):

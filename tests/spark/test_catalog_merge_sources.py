@@ -139,6 +139,23 @@ def test_filter_of_the_source_still_reaches_the_other_side_of_its_join(spark, st
     assert stored(store) == [ANN, BOB, CY, (4, "a")]
 
 
+@either_clause
+@pytest.mark.parametrize("bound", ["9", "(SELECT max(id) FROM range(9))"], ids=["one subquery", "merged subqueries"])
+def test_source_keeps_its_filters_beside_a_nested_field_in_on(spark, store, clauses, bound):
+    spark.sql("CREATE TABLE jjq.t (id BIGINT, meta STRUCT<version: BIGINT, name: STRING>)")
+    spark.sql("INSERT INTO jjq.t VALUES (3, (0, 'old')), (4, (9, 'old'))")
+    tables = "range(9) a JOIN (SELECT id, md5(string(id)) AS name FROM range(5000)) b ON a.id = b.id"
+    condition = f"a.id BETWEEN 3 AND 4 AND a.id > (SELECT min(id) FROM range(9)) AND a.id < {bound}"
+    source = f"SELECT a.id, struct(a.id AS version, left(b.name, 1) AS name) AS meta FROM {tables} WHERE {condition}"
+    statement = f"MERGE INTO jjq.t t USING ({source}) s ON t.id = s.id AND t.meta.version < s.meta.version {clauses}"
+    earlier_bytes = shuffled_bytes(spark)
+    with with_setting(spark, "spark.sql.autoBroadcastJoinThreshold", -1):
+        assert run_merge(spark, statement) == "filter"
+    assert shuffled_bytes(spark) - earlier_bytes < 20_000
+    rows = spark.sql("SELECT id, meta.name FROM jjq.t").collect()
+    assert sorted(rows) == [(3, "e" if clauses == UPSERT else "old"), (4, "a"), (4, "old")]
+
+
 def test_edits_of_a_table_without_a_key_stay_in_order_if_the_statement_is_optimised_again(spark, store, trace):
     table = store.create_topic("t", schema={"id": int, "name": str}, partitions=2)
     for partition in range(2):

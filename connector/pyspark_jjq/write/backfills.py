@@ -105,7 +105,9 @@ class BackfillGuard:
         if topic.schema is None and not self.is_explicit:  # it cannot have partition columns
             return None
         streams = find_stream_partitioning(store, topic)
-        missing_columns = [column for column in streams.columns if column not in table_columns]
+        # A stream's partitionBy cannot name a period, so days(ts) counts as its column.
+        covered_columns = {*table_columns, *(PartitionColumn(column.name) for column in table_columns)}
+        missing_columns = [column for column in streams.columns if column not in covered_columns]
         may_be_mistaken = not table_columns and (streams.is_unknown or self.is_explicit)
         if not (missing_columns or may_be_mistaken) or _is_empty(topic):
             return None

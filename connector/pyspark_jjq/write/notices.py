@@ -45,4 +45,4 @@ def warn_timestamps_ignored(path: str, topic: str) -> None:
 
 @lru_cache(1024)
 def warn_partitioning_ignored(path: str, topic: str | None, problem: str) -> None:
-    log.warning("this stream's partitionBy has no effect, so remove or correct it: %s", problem)
+    log.warning("this stream's partitionBy does not fit its table, so remove or correct it: %s", problem)

@@ -5,6 +5,7 @@ import java.util.Arrays;
 import java.util.List;
 import org.apache.spark.sql.catalyst.expressions.Alias;
 import org.apache.spark.sql.catalyst.expressions.And;
+import org.apache.spark.sql.catalyst.expressions.ExprId;
 import org.apache.spark.sql.catalyst.expressions.Expression;
 import org.apache.spark.sql.catalyst.expressions.Literal;
 import org.apache.spark.sql.catalyst.expressions.NamedExpression;
@@ -157,6 +158,10 @@ public final class PlanNodes {
   }
 
   public static NamedExpression alias(Expression value, String name) {
-    return new Alias(value, name, NamedExpression.newExprId(), NOTHING, Option.empty(), NOTHING);
+    return alias(value, name, NamedExpression.newExprId());
+  }
+
+  public static NamedExpression alias(Expression value, String name, ExprId id) {
+    return new Alias(value, name, id, NOTHING, Option.empty(), NOTHING);
   }
 }

@@ -4,6 +4,8 @@ import com.fasterxml.jackson.databind.JsonNode;
 import com.fasterxml.jackson.databind.node.ArrayNode;
 import com.fasterxml.jackson.databind.node.ObjectNode;
 import java.util.ArrayList;
+import java.util.Arrays;
+import java.util.HashSet;
 import java.util.List;
 import jjq.spark.host.Call;
 import jjq.spark.internals.PlanNodes;
@@ -223,12 +225,35 @@ final class MergeJoin {
     return !target().subqueriesAll().isEmpty() || PlanNodes.has(target(), "Join");
   }
 
-  /** Whether the same join in another plan has divided ON alike, and has the same columns. */
-  boolean canTakeTargetOf(MergeJoin other) {
-    Expression condition = (Expression) join.condition().get();
-    return join.joinType().equals(other.join.joinType())
-        && condition.semanticEquals((Expression) other.join.condition().get())
-        && target().outputSet().equals(other.target().outputSet());
+  /**
+   * Returns the target of the same join in another plan, with this one's column IDs, which differ
+   * for the fields of structs. Returns null unless the two have divided ON alike.
+   */
+  @SuppressWarnings("cast")
+  LogicalPlan targetFrom(MergeJoin other) {
+    List<Object> names = Arrays.asList((Object[]) target().schema().fieldNames());
+    boolean isSameJoin =
+        join.joinType().equals(other.join.joinType())
+            && conditionText().equals(other.conditionText())
+            && Arrays.equals(names.toArray(), (Object[]) other.target().schema().fieldNames())
+            && new HashSet<Object>(names).size() == names.size();
+    if (!isSameJoin) {
+      return null;
+    }
+    List<Object> columns = new ArrayList<Object>(PlanNodes.list(other.target().output()));
+    for (int i = 0; i < columns.size(); i++) {
+      Attribute ownColumn = (Attribute) target().output().apply(i);
+      if (!ownColumn.exprId().equals(((Attribute) columns.get(i)).exprId())) {
+        columns.set(
+            i, PlanNodes.alias((Expression) columns.get(i), ownColumn.name(), ownColumn.exprId()));
+      }
+    }
+    return new Project(PlanNodes.seq(columns), other.target());
+  }
+
+  /** ON as far as the join tests it, without the IDs of its columns. */
+  private String conditionText() {
+    return join.condition().get().toString().replaceAll("#[0-9]+", "");
   }
 
   /** Returns the rest of the statement, which can only be inspected. */
@@ -246,12 +271,13 @@ final class MergeJoin {
 
   /**
    * Whether this join has only a part of the source, which another part may prune or share a step
-   * with.
+   * with. Spark also moves merged subqueries out of the source.
    */
   boolean needsRestOfSource(LogicalPlan statement) {
     boolean isPartial =
         statement.collectLeaves().size() > ((LogicalPlan) join).collectLeaves().size();
-    return isPartial && (source.hasPruning() || sharesSource(statement));
+    return PlanNodes.has(source.plan, "CTERelationRef")
+        || (isPartial && (source.hasPruning() || sharesSource(statement)));
   }
 
   /**

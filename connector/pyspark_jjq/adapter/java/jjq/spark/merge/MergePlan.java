@@ -69,10 +69,11 @@ final class MergePlan {
     }
     LogicalPlan newRoot = root;
     for (int i = 0; i < joins.size(); i++) {
-      if (!join(i).canTakeTargetOf(plainPlan.join(i))) {
+      LogicalPlan target = join(i).targetFrom(plainPlan.join(i));
+      if (target == null) {
         return plainPlan;
       }
-      newRoot = PlanNodes.substitute(newRoot, join(i).target(), plainPlan.join(i).target());
+      newRoot = PlanNodes.substitute(newRoot, join(i).target(), target);
     }
     return new MergePlan(newRoot, command, write, excludedRules);
   }

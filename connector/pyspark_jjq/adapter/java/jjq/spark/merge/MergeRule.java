@@ -183,9 +183,7 @@ public final class MergeRule extends Rule {
     if (join.source.isObserved()) {
       return "the source is observed";
     }
-    boolean needsStatement =
-        usesInputFile(plan.root) || PlanNodes.has(join.source.plan, "CTERelationRef");
-    if (needsStatement || plan.prunesByInserts()) {
+    if (usesInputFile(plan.root) || plan.prunesByInserts()) {
       return INSEPARABLE;
     }
     // Spark may push the join below a UDF that the source uses twice, and then cannot reuse it.

@@ -85,10 +85,11 @@ from jjq.plans.local_periods import find_erased_period
 from jjq.plans.losses import check_losses, warn_of_unknown_read
 from jjq.plans.overwrites import Overwrite, plan_overwrite
 from jjq.plans.partition_values import PartitionColumn, matching_values
-from jjq.plans.plan import ALL_ROWS, Append, ChangeRows, RowSummary, Swap, WritePlan, WriterBatch, plan_append
+from jjq.plans.plan import ALL_ROWS, Append, ChangeRows, Swap, WritePlan, WriterBatch, plan_append
 from jjq.plans.preconditions import APPEND_ONLY, Precondition, check_may_change
 from jjq.plans.provenance import Provenance
 from jjq.plans.rebasing import rebase
+from jjq.plans.summaries import RowSummary, SummaryCollector
 from jjq.plans.target import DATABASE_BYTES, StageOwner
 from jjq.plans.write_details import count_changes, with_details
 from jjq.scans.as_of import end_offsets_as_of
@@ -202,6 +203,7 @@ __all__ = [
     "Scan",
     "StageOwner",
     "SubscriberOwner",
+    "SummaryCollector",
     "Swap",
     "TablePart",
     "TableQuery",

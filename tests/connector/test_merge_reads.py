@@ -8,6 +8,7 @@ import pyarrow as pa
 import pytest
 
 from jjq import ReadPoint
+from jjq.format.key_sets import KeySet
 from jjq.plans.inserts import find_collision
 from pyspark_jjq.adapter import merges
 from tests.support.adapter_requests import Adapter, Merge
@@ -82,7 +83,7 @@ def test_only_repeated_merges_build_a_copy(store):
     topic = numbers(store, 2000, partitions=2)
     keys = {"id": range(0, 2000, 10)}
     assert Merge(store).read(keys)[0] == "filter"
-    inserted_keys = pa.chunked_array([[b"%d" % -number for number in range(1, 200)]], pa.large_binary())
+    inserted_keys = KeySet([pa.array([b"%d" % -number for number in range(1, 200)])])
     assert find_collision(topic, ReadPoint.of(topic), inserted_keys) is None
     settle(topic)
     assert copies_of(topic) == []

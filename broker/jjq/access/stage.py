@@ -15,10 +15,13 @@ from jjq.access.read_point import ReadPoint
 from jjq.access.store_state import StoreState
 from jjq.access.topic_state import TopicState
 from jjq.base.checks import check_bool, check_int, check_list, short_repr
+from jjq.columns.declared_key import DELETED
 from jjq.columns.frames import is_pandas, to_table
 from jjq.errors import InvalidArgument, TopicDeleted
 from jjq.history.versions import Change, WriteDetails, check_change, check_details
 from jjq.model import StagedFile, check_name, check_topic
+
+STAGED_KEYS = pa.schema({"_key": pa.binary(), DELETED: pa.bool_()})
 
 
 class _BackendDispatch(ABCMeta):

@@ -165,6 +165,9 @@ class Backend(Protocol):
         `Store` has no such method.
         """
 
+    def read_staged_keys(self, staged: Sequence[StagedFile]) -> Iterator[pa.RecordBatch]:
+        """Yields the record keys of staged files as `STAGED_KEYS`, some perhaps twice. `Store` has no such method."""
+
     def features(self) -> Features:
         return Features()
 

@@ -41,6 +41,7 @@ class Features(NamedTuple):
     table_queries: bool = True  # the store lists a table's queries, and a job in foreachBatch owns its subscriber
     value_lists: bool = True  # the lists of a filter can be sent beside its text
     version_details: bool = True  # a version can have its statement's command and counts of rows
+    staged_keys: bool = True  # a writer can read the keys of its staged files
 
     @classmethod
     def from_hello(cls, hello: Mapping[str, Any]) -> Features:

@@ -22,7 +22,7 @@ from jjq.api.topic import Topic
 from jjq.base.clock import now_us
 from jjq.client import objects, staging
 from jjq.client.channel import RemoteChannel
-from jjq.client.connection import ANSWER_S, Connection
+from jjq.client.connection import ANSWER_S, COPY_S, Connection
 from jjq.client.direct_read import LocalFiles
 from jjq.client.filters import pack_where, supported_form
 from jjq.client.jobs import RemoteJobs
@@ -52,8 +52,6 @@ from jjq.model import (
 from jjq.reports import BrokerInfo, MaintenanceReport, Problem, Progress, VerifyReport
 
 _LONG_S = 86_400.0  # timeout of actions that read the entire store
-
-_COPY_S = 3600.0  # the wait for an action that may copy records
 
 
 class Client(Backend):
@@ -141,7 +139,7 @@ class Client(Backend):
             args |= {"expected_id": expected.id, "expected": offsets}
         if batch.staged:
             require(self.features().loads, "add staged files in a swap")
-            args |= {"staged": [file.to_json() for file in batch.staged], "answer_s": _COPY_S}
+            args |= {"staged": [file.to_json() for file in batch.staged], "answer_s": COPY_S}
         if batch.change and self._session.features.versions:
             args["change"] = [batch.change.operation, batch.change.removed]
         if batch.details and self._session.features.version_details:
@@ -166,11 +164,11 @@ class Client(Backend):
         ]
         args = {} if source_end_offsets is None else {"origins": source_end_offsets}
         self._name_action(
-            "fill_draft", topic_id=draft_id, source_id=source_id, parts=packed_contents, answer_s=_COPY_S, **args
+            "fill_draft", topic_id=draft_id, source_id=source_id, parts=packed_contents, answer_s=COPY_S, **args
         )
 
     def revert_topic(self, store: Any, name: str, force: bool) -> Topic:
-        return self._topic(self._name_action("revert_topic", name=name, force=force, answer_s=_COPY_S))
+        return self._topic(self._name_action("revert_topic", name=name, force=force, answer_s=COPY_S))
 
     def erase_replaced(self, name: str) -> bool:
         return bool(self._name_action("erase_replaced", name=name))
@@ -271,6 +269,9 @@ class Client(Backend):
 
     def commit(self, request: CommitRequest) -> Commit:
         return staging.commit(self._session, request)
+
+    def read_staged_keys(self, staged: Sequence[StagedFile]) -> Iterator[pa.RecordBatch]:
+        return staging.read_keys(self._session, staged)
 
     def discard(self, staged: list[StagedFile]) -> None:
         self.connection.act("discard", staged=[file.to_json() for file in staged])

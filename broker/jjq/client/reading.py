@@ -58,14 +58,19 @@ def _read_resuming(connection: Connection, ticket: Ticket, schema: pa.Schema) ->
             try:
                 batch = next_batch(stream)
             except (flight.FlightError, pa.ArrowException, OSError) as error:
-                broker_error = broker_error_of(error)
-                if broker_error is not None and not connection.is_outage(broker_error):
-                    raise broker_error from None
-                connection.drop_link(client)
+                drop_lost_link(connection, client, error)
                 break
         else:
             if rows < total_rows:
                 raise StoreError(f"the broker ended the stream after {rows:,} of {counted(total_rows, 'row')}")
+
+
+def drop_lost_link(connection: Connection, client: BrokerLink, error: Exception) -> None:
+    """Prepares to resume a stream that has failed. Raises the broker's error if another attempt would fail too."""
+    broker_error = broker_error_of(error)
+    if broker_error is not None and not connection.is_outage(broker_error):
+        raise broker_error from None
+    connection.drop_link(client)
 
 
 def next_batch(stream: flight.FlightStreamReader) -> pa.RecordBatch | None:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import collections
+import itertools
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import pyarrow as pa
@@ -14,8 +16,9 @@ from jjq.access.stage import CommitRequest, Stage
 from jjq.api.features import require
 from jjq.base.backoff import Backoff
 from jjq.client.brokers import BrokerLink
-from jjq.client.connection import put_stream
+from jjq.client.connection import ANSWER_S, COPY_S, put_stream
 from jjq.client.journal import StageJournal
+from jjq.client.reading import drop_lost_link, next_batch
 from jjq.client.session import ClientSession
 from jjq.columns.coercion import has_list_view
 from jjq.columns.frames import check_arrays
@@ -27,6 +30,8 @@ from jjq.model import Commit, StagedFile
 
 _COLUMNS = {"keys": wire.KEYS, "headers": wire.HEADERS, "timestamps": wire.TIMESTAMPS}
 _MESSAGE_BYTES = 4 << 20  # larger batches are split
+_TICKET_FILES = 1000
+_QUICK_FILES = 1000  # the broker commits this many within the usual time
 
 
 class RemoteStage(Stage):
@@ -163,8 +168,10 @@ def commit(session: ClientSession, request: CommitRequest) -> Commit:
         condition["change"] = [request.change.operation, request.change.removed]
     if request.details and session.features.version_details:
         condition["details"] = list(request.details)
+    is_quick = not request.read_at and len(request.staged) <= _QUICK_FILES
     reply = session.connection.act(
         "commit",
+        answer_s=ANSWER_S if is_quick else COPY_S,  # keepalives still detect a lost broker
         # A commit is safe to resend if it has a writer ID, or goes to a cluster, which keeps receipts.
         once=writer_id is None and not session.connection.brokers.clustered,
         staged=[file.to_json() for file in request.staged],
@@ -177,6 +184,32 @@ def commit(session: ClientSession, request: CommitRequest) -> Commit:
     )
     positions = {name: {p: (start, end) for p, start, end in ranges} for name, ranges in reply["positions"]}
     return Commit(positions, reply["duplicate"], reply["transaction"])
+
+
+def read_keys(session: ClientSession, files: Sequence[StagedFile]) -> Iterator[pa.RecordBatch]:
+    """See `Backend.read_staged_keys`. After a lost connection, it repeats the file that it was reading."""
+    connection = session.connection
+    unread_files = collections.deque(files)
+    while unread_files:
+        require(session.current_features().staged_keys, "compare the keys of this large write")
+        texts = [file.to_json() for file in itertools.islice(unread_files, _TICKET_FILES)]
+        ticket = flight.Ticket(wire.encode({"staged_keys": texts}))
+
+        def begin(client: BrokerLink, _: bool, ticket: flight.Ticket = ticket) -> tuple[Any, BrokerLink, Any]:
+            stream = client.do_get(ticket, connection.options())
+            return stream, client, next_batch(stream)  # errors surface only with the first batch
+
+        stream, client, batch = connection.call_with_retries(begin)
+        row_count = 0
+        try:
+            while batch is not None:
+                yield batch
+                row_count += len(batch)
+                while unread_files and row_count >= unread_files[0].rows:
+                    row_count -= unread_files.popleft().rows
+                batch = next_batch(stream)
+        except (flight.FlightError, pa.ArrowException, OSError) as error:
+            drop_lost_link(connection, client, error)
 
 
 def _materialize_views(table: pa.Table) -> pa.Table:

@@ -9,11 +9,10 @@ import pyarrow as pa
 from pyarrow import flight
 
 from jjq import wire
-from jjq.client.address import broker_error_of
 from jjq.client.brokers import BrokerLink
 from jjq.client.connection import Connection
 from jjq.client.filters import pack_where
-from jjq.client.reading import next_batch
+from jjq.client.reading import drop_lost_link, next_batch
 from jjq.errors import InvalidArgument
 from jjq.format.projection import output_schema
 from jjq.model import TablePart, TableRead
@@ -89,11 +88,7 @@ class _TicketRead:
             try:
                 batch = next_batch(self._stream)
             except (flight.FlightError, pa.ArrowException, OSError) as error:
-                if (broker_error := broker_error_of(error)) is not None and not self._connection.is_outage(
-                    broker_error
-                ):
-                    raise broker_error from None
-                self._connection.drop_link(self._client)
+                drop_lost_link(self._connection, self._client, error)
                 self._open(tasks)
                 buffered_batches.clear()
                 continue

@@ -25,8 +25,9 @@ from jjq.directory.log import linking
 from jjq.directory.partitions import LockedPartitions, Logs
 from jjq.directory.space import DiskSpace, admit_rewrite
 from jjq.errors import JjqError, StagedFileMissing, WriterConflict
+from jjq.format.codec import NO_TS
 from jjq.format.local_files import LocalWriter
-from jjq.format.sealed import SealedWriter, file_crc, sealed_path
+from jjq.format.sealed import SealedReader, SealedWriter, file_crc, sealed_path
 from jjq.format.stream import missing_directory_error
 from jjq.model import Segment, StagedFile, TableSnapshot, TopicRow, segment_to_json
 from jjq.storage.contracts import CommitBatch, CommitResult
@@ -112,6 +113,9 @@ class DirectorySink:
 
     def local_copy(self, file: StagedFile) -> contextlib.AbstractContextManager[Path]:
         return contextlib.nullcontext(self._path(file))
+
+    def open_staged(self, file: StagedFile, schema: pa.Schema) -> SealedReader:
+        return SealedReader(self.location(file.topic_id, file.partition), staged_segment(file, 0, NO_TS, 0), schema)
 
     def _check_file(self, file: StagedFile, *, checksum: bool) -> None:
         """Raises StagedFileMissing if the file is gone or, with `checksum`, has changed."""

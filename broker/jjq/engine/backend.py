@@ -228,6 +228,9 @@ class Engine(Backend):
         record_dead_letters(self.context, request, resolved_request)
         return commit
 
+    def read_staged_keys(self, staged: Sequence[StagedFile]) -> Iterator[pa.RecordBatch]:
+        return staging.read_keys(self.context, staged)
+
     def discard(self, staged: list[StagedFile]) -> None:
         self.context.sink.discard(staged)
 

@@ -1,7 +1,8 @@
 """Conditional commits, which fail if one of their keys has changed since their writer read the topic.
 
 The records since the read point are compared with the staged keys before any lock is taken. Under the partition locks,
-only the records that arrived during that comparison remain. The staged keys are not read unless they are needed.
+only the records that arrived during that comparison remain. The staged keys are not read unless they are needed,
+and those of a large commit are kept on disk.
 In a topic without a key, an overwrite that appends is compared only with other overwrites.
 """
 
@@ -9,7 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import itertools
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 
 import pyarrow as pa
@@ -17,7 +18,6 @@ import pyarrow as pa
 from jjq.access.objects import digests_in
 from jjq.access.read_point import OverwritePoint, ReadPoint, last_emptied
 from jjq.access.stage import CommitRequest
-from jjq.base.background import map_concurrently
 from jjq.base.checks import short_repr
 from jjq.catalog.objects import copy_references
 from jjq.catalog.rows import MAX_OFFSET, Positions, Statements, already_committed_error
@@ -27,20 +27,21 @@ from jjq.engine.swaps import overwrites
 from jjq.engine.topic_log import log_reader, open_topic
 from jjq.engine.write import repeats, staging
 from jjq.errors import CommitConflict, DataLoss, InvalidArgument, StagedFileMissing, StaleChange, TopicDeleted
-from jjq.format.sealed import SEALED_BATCH_BYTES
+from jjq.format.key_sets import KEY, KeyGroups, KeyIndex, KeySet
+from jjq.format.sealed import SEALED_BATCH_BYTES, rebatch
 from jjq.format.snapshots import digest_deleted_key
 from jjq.history.versions import LOAD, Change
-from jjq.model import NOW, Commit, Slice, StagedFile, TablePart, TableRead
+from jjq.model import NOW, Commit, MergingFile, Slice, StagedFile, TablePart, TableRead
 from jjq.plans.preconditions import Precondition
 from jjq.scans.history import emptied_at
-from jjq.scans.latest import partition_runs
 from jjq.storage.context import Context
 from jjq.storage.contracts import OffsetRange
-from jjq.storage.stage_writer import read_staged
+from jjq.storage.stage_writer import read_each_staged
 
 _LOCKED_BYTES = 4 << 20  # the most that is compared under the locks, except in the last attempt
 _ATTEMPTS = 5  # the last one compares whatever remains, so that busy writers cannot starve a commit
-_CHUNK_BYTES = 64 << 20
+_CHUNK_BYTES = 16 << 20  # of the new records' keys, because each comparison can visit all staged keys
+_CACHED_ROWS = 100_000  # the keys of more rows are read again for each check
 _LOOKUP_KEYS = 10_000  # the sequence values of more keys are found by a scan
 
 
@@ -96,10 +97,14 @@ def _commit_if_unchanged(context: Context, request: CommitRequest) -> Commit:
         for condition in (*conditions, *empty_loads):
             condition.check_unchanged()
         check = check_locked if conditions else None
-        return staging.commit(context, request, record if scope else None, scope, check, changes)
+        also = record if scope else None
+        return staging.commit(context, request, also, scope, check, changes, is_checked=is_large)
 
     for condition in conditions:
         condition.check_sequence()
+    is_large = any(condition.is_large for condition in conditions)
+    if is_large:  # only once, or each attempt would give other writers the time to add more
+        context.sink.check(request.staged)
     for _ in range(_ATTEMPTS - 1):
         with contextlib.suppress(_TooMuchToCompare):
             return attempt(is_last=False)
@@ -126,12 +131,20 @@ class _CommitCondition:
         self._validated_end_offsets = {
             file.partition: point._end_position(file.partition).offset for file in self.files
         }
-        self._staged_tables: dict[int, pa.Table] = {}
+        self.is_large = sum(file.rows for file in self.files) > _CACHED_ROWS
+        self._cached_tables: list[pa.Table] | None = None
+        self._key_index: KeyIndex | None = None
         self._has_objects = bool(self.files) and context.catalog.objects.has_any(topic.id)
-        self._digests = {p: self._staged_digests(p) for p in self._validated_end_offsets if self._has_objects}
+        self._digests = list(self._find_digests()) if self._has_objects else []
 
-    def _staged_digests(self, partition: int) -> list[str | None]:
-        return [digest for chunk in self._staged_changes(partition)["_headers"].chunks for digest in digests_in(chunk)]
+    def _find_digests(self) -> Iterator[tuple[int, int, list[str | None]]]:
+        """Yields each run of staged rows that refers to large objects: its partition, first row and digests."""
+        row_counts = Counter[int]()
+        for file, rows in zip(self.files, self._staged_tables(), strict=True):
+            for headers in rows["_headers"].chunks:
+                if headers.null_count < len(headers) and any(digests := digests_in(headers)):
+                    yield file.partition, row_counts[file.partition], digests
+                row_counts[file.partition] += len(headers)
 
     def scope(self) -> str | None:
         """The scope of what `record` changes, or None if it changes nothing."""
@@ -148,30 +161,27 @@ class _CommitCondition:
         topic_id = self._topic.id
         if isinstance(self._point, OverwritePoint):
             overwrites.record(tx, self._point, written_ranges)
-        for partition, digests in self._digests.items():
-            if any(digests):
-                start = written_ranges[partition][0]
-                copy_references(tx, topic_id, topic_id, partition, start, digests, self._context.now_us())
+        for partition, first_row, digests in self._digests:
+            start = written_ranges[partition][0] + first_row
+            copy_references(tx, topic_id, topic_id, partition, start, digests, self._context.now_us())
 
     def change(self, requested_change: Change | None) -> tuple[str, Change]:
         """The topic's ID, and the label of its version."""
         default = Change("overwrite" if isinstance(self._point, OverwritePoint) else "update")
         return self._topic.id, (requested_change or default) if self._topic.key else Change(LOAD)
 
-    def _staged_changes(self, partition: int) -> pa.Table:
-        """The staged keys and sequence values of a partition. The first call reads those of all partitions."""
-        if not self._staged_tables:
-            names = list(filter(None, ("_key", self._topic.config.sequence_by))) + ["_headers"] * self._has_objects
-            metadata = self._context.metadata(self._topic.id)
-            metadata.cache_schema(self._topic.row)  # or each thread would query the schema
-            read = functools.partial(read_staged, self._context.sink, metadata, names)
-            tables: dict[int, list[pa.Table]] = {}
-            for file, rows in zip(self.files, map_concurrently(read, self.files, 32), strict=True):
-                tables.setdefault(file.partition, []).append(rows)
-            self._staged_tables = {
-                p: pa.concat_tables(chunks, promote_options="permissive") for p, chunks in tables.items()
-            }
-        return self._staged_tables[partition]
+    def _staged_tables(self) -> Iterable[pa.Table]:
+        """The keys, sequence values and any headers of each staged file. Those of a small commit are read only once."""
+        if self._cached_tables is not None:
+            return self._cached_tables
+        names = list(filter(None, (KEY, self._topic.config.sequence_by))) + ["_headers"] * self._has_objects
+        metadata = self._context.metadata(self._topic.id)
+        metadata.cache_schema(self._topic.row)
+        tables = read_each_staged(self._context.sink, metadata, names, self.files)
+        if self.is_large:
+            return tables
+        self._cached_tables = list(tables)
+        return self._cached_tables
 
     def check_unchanged(self, *, only_if_quick: bool = False) -> None:
         """Compares the records since the last call with the staged keys. Raises CommitConflict."""
@@ -180,16 +190,20 @@ class _CommitCondition:
         try:
             if not (slices := self._plan_new_records()):
                 return
-            if only_if_quick and not (self._staged_tables and _are_quick_to_read(slices)):
+            if only_if_quick and not (self._can_compare_at_once() and _are_quick_to_read(slices)):
                 raise _TooMuchToCompare
-            batches = self._topic.reader.read(slices, pa.schema([]), ("_partition", "_key"), SEALED_BATCH_BYTES)
-            for partition, rows in _group_by_partition(batches):
-                fewer_keys, more_keys = sorted((rows["_key"], self._staged_changes(partition)["_key"]), key=len)
-                if (i := pc.index(pc.is_in(more_keys, fewer_keys), True).as_py()) >= 0:
-                    raise Precondition.KEYS_UNCHANGED.conflict(self._topic.name, key=_format_value(more_keys[i]))
+            if self._key_index is None:
+                self._key_index = KeyIndex(KeySet(rows[KEY] for rows in self._staged_tables()))
+            batches = self._topic.reader.read(slices, pa.schema([]), (KEY,), SEALED_BATCH_BYTES)
+            for rows in rebatch(batches, _CHUNK_BYTES):
+                if (key := self._key_index.find_any(rows[KEY])) is not None:
+                    raise Precondition.KEYS_UNCHANGED.conflict(self._topic.name, key=_format_value(pa.scalar(key)))
         except DataLoss as error:
             raise Precondition.HISTORY_KEPT.conflict(self._topic.name) from error
         self._validated_end_offsets.update({log_slice.partition: log_slice.end for log_slice in slices})
+
+    def _can_compare_at_once(self) -> bool:
+        return self._key_index is not None or self._cached_tables is not None
 
     def _plan_new_records(self) -> list[Slice]:
         """Returns the slices that remain to be compared. Raises CommitConflict if the topic was emptied or rewound."""
@@ -210,28 +224,38 @@ class _CommitCondition:
         """Raises StaleChange if a staged change would lose to its key's current row or delete."""
         if (column := self._topic.config.sequence_by) is None:
             return
-        request = TableRead(
-            self._table_parts(), self._topic.select([column, DELETED]), ("_partition", "_key"), unfiltered=True
-        )
-        for partition, current_rows in _group_by_partition(self._topic.read_table(request)):
-            changes = self._staged_changes(partition)
-            rivals = pc.index_in(changes["_key"], current_rows["_key"])
-            # A snapshot keeps only a hash of a deleted key.
-            if rivals.null_count and pc.any(current_rows[DELETED]).as_py():
-                hashes = [
-                    pa.array(map(digest_deleted_key, chunk.to_pylist()), pa.binary())
-                    for chunk in changes["_key"].chunks
-                ]
-                rivals = rivals.fill_null(pc.index_in(pa.chunked_array(hashes), current_rows["_key"]))
-            values = current_rows[column].take(rivals)
-            if (i := pc.index(pc.less(changes[column], values), True).as_py()) >= 0:
+        request = TableRead(self._table_parts(), self._topic.select([column, DELETED]), (KEY,), unfiltered=True)
+        for changes, current_rows in self._staged_sequences(column).pair_with(self._topic.read_table(request)):
+            values = current_rows[column].take(pc.index_in(changes[KEY], current_rows[KEY]))
+            if (i := pc.index(pc.less(changes["sequence"], values), True).as_py()) >= 0:
                 self.check_unchanged()  # a conflict is the better explanation
+                key = self._key_for(changes[KEY][i].as_py())
                 raise StaleChange(
-                    f"the change of key {_format_value(changes['_key'][i])} in topic {self._topic.name!r} would have no effect, "
-                    f"because its {column} is {_format_value(changes[column][i])} and the key's last row or delete has "
+                    f"the change of key {_format_value(pa.scalar(key))} in topic {self._topic.name!r} would have no effect, "
+                    f"because its {column} is {_format_value(changes['sequence'][i])} and the key's last row or delete has "
                     f"{_format_value(values[i])}; nothing was written. Set {column} to at least that value",
                     topic=self._topic.name,
                 )
+
+    def _staged_sequences(self, column: str) -> KeyGroups:
+        """Returns each staged sequence value under its key, and under the digest that a snapshot has for a deleted key."""
+        metadata = self._context.metadata(self._topic.id)
+        versions = {file.schema_version: file for file in self.files if not isinstance(file, MergingFile)}
+        files = [*versions.values(), *(file for file in self.files if isinstance(file, MergingFile))]
+        schemas = [pa.schema({"sequence": metadata.staged_schema(file).field(column).type}) for file in files]
+        schema = pa.unify_schemas(schemas, promote_options="permissive").append(pa.field(KEY, pa.binary()))
+        changes = KeyGroups(schema)
+        for table in self._staged_tables():
+            for rows in table.to_batches():
+                values = rows[column].cast(schema.field("sequence").type)
+                changes.add(pa.record_batch([values, rows[KEY]], schema))
+                digests = pa.array(map(digest_deleted_key, rows[KEY].to_pylist()), pa.binary())
+                changes.add(pa.record_batch([values, digests], schema))
+        return changes
+
+    def _key_for(self, key_or_digest: bytes) -> bytes:
+        keys = (key for rows in self._staged_tables() for key in rows[KEY].to_pylist())
+        return next((key for key in keys if key_or_digest in (key, digest_deleted_key(key))), key_or_digest)
 
     def _table_parts(self) -> list[TablePart]:
         """Returns what to read for the staged keys' current rows: lookups for few keys, or else whole partitions."""
@@ -240,31 +264,15 @@ class _CommitCondition:
         ]
         if sum(file.rows for file in self.files) > _LOOKUP_KEYS:
             return [part._replace(spans=((part.start, MAX_OFFSET),)) for part in parts]
-        return [
-            part._replace(keys=tuple(self._staged_changes(part.partition)["_key"].unique().to_pylist()))
-            for part in parts
-        ]
+        keys_by_partition: dict[int, set[bytes]] = {}
+        for file, rows in zip(self.files, self._staged_tables(), strict=True):
+            keys_by_partition.setdefault(file.partition, set()).update(rows[KEY].to_pylist())
+        return [part._replace(keys=tuple(keys_by_partition[part.partition])) for part in parts]
 
 
 def _are_quick_to_read(slices: Sequence[Slice]) -> bool:
     in_bucket = any(log_slice.segment is not None and log_slice.segment.key for log_slice in slices)
     return not in_bucket and sum(log_slice.bytes for log_slice in slices) <= _LOCKED_BYTES
-
-
-def _group_by_partition(batches: Iterable[pa.RecordBatch]) -> Iterator[tuple[int, pa.Table]]:
-    """Regroups batches that arrive in partition order into tables of one partition and up to about `_CHUNK_BYTES`.
-
-    Large tables save time, because each comparison with a table visits all staged keys.
-    """
-
-    def runs() -> Iterator[tuple[tuple[int, int], pa.RecordBatch]]:
-        size = 0
-        for batch in batches:
-            size += batch.nbytes
-            yield from (((p, size // _CHUNK_BYTES), rows) for p, rows in partition_runs(batch))
-
-    for (partition, _), group in itertools.groupby(runs(), lambda run: run[0]):
-        yield partition, pa.Table.from_batches([rows for _, rows in group])
 
 
 def _format_value(value: pa.Scalar) -> str:

@@ -27,12 +27,12 @@ def one_of_table(rows: pa.Table) -> Predicate:
     for column, values in zip(columns, arrays, strict=True):
         terms.append(_OneOfValues((column,), (), (values.unique(),)))
     if len(columns) > 1:
-        terms.append(_OneOfArrayRows(columns, (), arrays))
+        terms.append(OneOfArrayRows(columns, (), arrays))
     return Junction(True, tuple(terms))
 
 
 @dataclass(frozen=True)
-class _OneOfArrayRows(OneOfRows):
+class OneOfArrayRows(OneOfRows):
     """Has its constants as an array for each column, instead of `rows`."""
 
     arrays: tuple[pa.Array, ...]
@@ -41,7 +41,7 @@ class _OneOfArrayRows(OneOfRows):
         return self.arrays
 
 
-class _OneOfValues(_OneOfArrayRows):
+class _OneOfValues(OneOfArrayRows):
     """Has only one column."""
 
     def mask(self, batch: pa.RecordBatch) -> pa.Array:

@@ -9,11 +9,12 @@ import errno
 import io
 import itertools
 import logging
+import mmap
 import os
 import tempfile
 import weakref
 from array import array
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import IO
 
 import pyarrow as pa
@@ -39,6 +40,28 @@ def group_by_hash(keys: pa.Array) -> pa.Array:
     return pc.shift_right(hashes, pa.scalar(64 - _BITS, pa.uint64()))
 
 
+def split_into_groups(rows: pa.RecordBatch, groups: pa.Array) -> Iterator[tuple[int, pa.RecordBatch]]:
+    """Yields each group with its rows, given the group of each row."""
+    groups = groups.cast(pa.uint8())
+    order = pc.array_sort_indices(groups)
+    for run in groups.take(order).value_counts().to_pylist():
+        yield run["values"], rows.take(order[: run["counts"]])
+        order = order[run["counts"] :]
+
+
+def group_into_tables(batches: Iterable[pa.RecordBatch], max_bytes: int) -> Iterator[pa.Table]:
+    pending_batches = []
+    free_bytes = max_bytes
+    for batch in batches:
+        pending_batches.append(batch)
+        if (free_bytes := free_bytes - batch.get_total_buffer_size()) <= 0:
+            yield pa.Table.from_batches(pending_batches)
+            pending_batches = []
+            free_bytes = max_bytes
+    if pending_batches:
+        yield pa.Table.from_batches(pending_batches)
+
+
 class Spill:
     """Collects batches of one schema, which `read_groups` yields by group. A group keeps the order of its rows.
 
@@ -51,6 +74,10 @@ class Spill:
         self._buffered_bytes = 0
         self._file: IO[bytes] | None = None
         self._extents: dict[int, list[tuple[int, int, int]]] = {}  # position, length and checksum, by group
+
+    @property
+    def is_on_disk(self) -> bool:
+        return self._file is not None
 
     def add(self, batch: pa.RecordBatch) -> None:
         self._buffered_batches.append(batch)
@@ -68,15 +95,10 @@ class Spill:
         if self._file is None:
             self._file, self._schema = _temporary_file(), rows.schema
             weakref.finalize(self, self._file.close)
-        groups = self._group_of(rows).cast(pa.uint8())
-        order = pc.array_sort_indices(groups)
-        for run in groups.take(order).value_counts().to_pylist():
-            data = rows.take(order[: run["counts"]]).serialize()
-            order = order[run["counts"] :]
-            self._extents.setdefault(run["values"], []).append((self._file.tell(), len(data), crc32c(data)))
-            with files.translate_errors("write a temporary file in TMPDIR,", str(tempfile.tempdir)):
-                while len(data):
-                    data = data[self._file.write(data) :]
+        for group, group_rows in split_into_groups(rows, self._group_of(rows)):
+            data = group_rows.serialize()
+            self._extents.setdefault(group, []).append((self._file.tell(), len(data), crc32c(data)))
+            _write(self._file, data)
 
     def _read(self, groups: range) -> Iterator[pa.RecordBatch]:
         for position, length, crc in itertools.chain.from_iterable(self._extents.get(group, ()) for group in groups):
@@ -86,6 +108,21 @@ class Spill:
                 if crc32c(data := self._file.read(length)) != crc:
                     raise OSError(errno.EIO, os.strerror(errno.EIO))
             yield pa.ipc.read_record_batch(pa.py_buffer(data), self._schema)
+
+    def map_groups(self, convert: Callable[[pa.Table], pa.RecordBatch]) -> dict[int, pa.RecordBatch]:
+        """Converts each group to one batch of the same schema, and returns those from a memory-mapped file."""
+        self._flush()
+        positions = {}
+        with _temporary_file() as file:
+            for group in self._extents:
+                positions[group] = file.tell()
+                _write(file, convert(pa.Table.from_batches(self._read(range(group, group + 1)))).serialize())
+            if isinstance(file, io.BytesIO):
+                data = pa.py_buffer(file.getvalue())
+            else:
+                with files.translate_errors("read a temporary file in TMPDIR,", str(tempfile.tempdir)):
+                    data = pa.py_buffer(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
+        return {group: pa.ipc.read_record_batch(data[start:], self._schema) for group, start in positions.items()}
 
     def read_groups(self, *others: Spill) -> Iterator[list[Iterator[pa.RecordBatch]]]:
         """Yields a few groups at a time, in ascending order.
@@ -123,6 +160,12 @@ class SortedNumbers:
         for (batches,) in self._spill.read_groups():
             if arrays := [batch[0] for batch in batches]:
                 yield pc.sort_numbers(pa.concat_arrays(arrays))
+
+
+def _write(file: IO[bytes], data: pa.Buffer) -> None:
+    with files.translate_errors("write a temporary file in TMPDIR,", str(tempfile.tempdir)):
+        while len(data):
+            data = data[file.write(data) :]
 
 
 def _temporary_file() -> IO[bytes]:

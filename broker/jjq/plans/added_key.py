@@ -17,11 +17,11 @@ from jjq.columns.declared_key import DELETED, KeyFormat
 from jjq.columns.schema import match_names
 from jjq.config import TopicConfig
 from jjq.errors import CommitConflict, Hint, InvalidArgument, TopicInUse
+from jjq.format.key_sets import find_repeated_key
 from jjq.history.versions import Change, WriteDetails
 from jjq.model import StagedFile
 from jjq.plans.copies import RecordScan, stage_records
 from jjq.plans.plan import Swap
-from jjq.plans.repeated_keys import find_repeated_key
 from jjq.plans.repeating import current_topic_and_point, removal_as_conflict, replacement_as_conflict
 from jjq.plans.target import WriteStore
 from jjq.plans.write_details import with_details

@@ -3,29 +3,32 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 import pyarrow as pa
 
 from jjq.access.read_point import ReadPoint, last_emptied
 from jjq.api.topic import Topic
-from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED
 from jjq.columns.schema import METADATA_TYPES
 from jjq.errors import DataLoss
 from jjq.filters.predicates import Predicate, column_paths
 from jjq.filters.pruning import Filter
-from jjq.format.projection import output_schema
-from jjq.format.sealed import BATCH_BYTES
-from jjq.model import PartitionOffsets
+from jjq.format.key_sets import KEY
+from jjq.format.sealed import BATCH_BYTES, rebatch
+from jjq.format.spill import group_into_tables
+from jjq.model import PartitionOffsets, StagedFile
 from jjq.plans.gaps import advising_a_copy
 from jjq.plans.preconditions import Precondition
+from jjq.plans.target import DATABASE_BYTES, StageOwner, WriteStore
+from jjq.plans.written_keys import WrittenKeys
 from jjq.scans import planning
 from jjq.scans.dividing import divide
 from jjq.scans.reading import read_parts
 from jjq.scans.scan import Scan
 from jjq.scans.source import LogAccess
 
+_STAGE_BYTES = 32 << 20  # of the deletes' keys
 # By topic ID, the point that this process read before its last complete result. That commit rewrote or deleted every
 # key, so no earlier record is current, and the next commit need not read the whole history.
 _superseded_points: dict[str, ReadPoint] = {}
@@ -36,21 +39,35 @@ def record_superseded(point: ReadPoint) -> None:
     _superseded_points[point.topic_id] = point
 
 
-def find_deletes(topic: Topic, point: ReadPoint, where: Predicate, written_keys: Sequence[pa.Array]) -> pa.Table:
-    """Return a delete for each row at `point` that matches `where`, unless its record key is among `written_keys`."""
+def stage_deletes(
+    store: WriteStore,
+    topic: Topic,
+    point: ReadPoint,
+    where: Predicate,
+    written_keys: WrittenKeys,
+    owner: StageOwner,
+    files: list[StagedFile],
+) -> None:
+    """Stage a delete for each row at `point` that matches `where` and is not written again. Add the files to `files`."""
     try:
         with advising_a_copy():
-            table = _read_matching_keys(topic, point, where)
+            replaced_rows = _read_matching_keys(topic, point, where, written_keys.partitions)
+            deleted_rows = (rows.drop_columns(KEY) for rows in written_keys.keys.select(replaced_rows, is_member=False))
+            # A stage buffers rows for each partition, so each takes a limited number.
+            for table in group_into_tables(rebatch(deleted_rows, BATCH_BYTES), _STAGE_BYTES):
+                with store.stage(owner=owner, inline_bytes=0 if files else DATABASE_BYTES) as stage:
+                    for rows in table.to_batches():
+                        stage.write(topic, rows.append_column(DELETED, pa.repeat(True, len(rows))))
+                    files += stage.finish()
     except DataLoss as error:
         if last_emptied(topic._log.row()) == point.emptied_at:
             raise
         raise Precondition.NOT_EMPTIED.conflict(topic.name) from error
-    keys = pa.chunked_array(written_keys, pa.binary()).cast(pa.large_binary()).combine_chunks()
-    deletes = table.filter(pc.invert(pc.is_in(table["_key"].cast(pa.large_binary()), keys))).drop_columns("_key")
-    return deletes.append_column(DELETED, pa.repeat(True, len(deletes)))
 
 
-def _read_matching_keys(topic: Topic, point: ReadPoint, where: Predicate) -> pa.Table:
+def _read_matching_keys(
+    topic: Topic, point: ReadPoint, where: Predicate, partitions: Sequence[int] | None
+) -> Iterator[pa.RecordBatch]:
     """Returns the key and sequence columns of the rows that match `where` at a read point.
 
     The sequence column is needed because a delete repeats its row's sequence value. Of two records with equal values,
@@ -60,7 +77,7 @@ def _read_matching_keys(topic: Topic, point: ReadPoint, where: Predicate) -> pa.
     needed_names = dict.fromkeys((*names, "_key", *sorted(path[0] for path in column_paths(where))))
     columns = [name for name in needed_names if name not in METADATA_TYPES]
     metadata = [name for name in needed_names if name in METADATA_TYPES]
-    offsets = topic.offsets()
+    offsets = [bounds for bounds in topic.offsets() if partitions is None or bounds.partition in partitions]
     is_history_lost = any(bounds.start > point._end_position(bounds.partition).offset for bounds in offsets)
     if is_history_lost:
         was_emptied = last_emptied(topic.row) != point.emptied_at
@@ -71,17 +88,15 @@ def _read_matching_keys(topic: Topic, point: ReadPoint, where: Predicate) -> pa.
         bounds.partition: _first_current_offset(point, bounds, bounds.partition in base_partitions)
         for bounds in offsets
     }
-    scan = Scan(topic, start_offsets, point.ends, columns, metadata, current=True)
+    end_offsets = {partition: point._end_position(partition).offset for partition in start_offsets}
+    scan = Scan(topic, start_offsets, end_offsets, columns, metadata, partitions, current=True)
     log = LogAccess(topic, False)
     tasks = planning.retry_for_new_bases(topic, lambda: planning.plan(scan, log))
     stored_names = {path[0]: path[0] for path in column_paths(where)}
     if stored_names:  # look up keys, and skip batches without a match
         tasks = [task.only(task.pieces) for task in divide(topic, tasks, Filter(where, stored_names), math.inf)]
-    scan_schema = output_schema(*scan.selection())
-    schema = pa.schema([scan_schema.field(name) for name in (*names, "_key")])
     rows = read_parts(log, tasks, *scan.selection(), BATCH_BYTES)
-    matching_batches = [batch.select(schema.names).filter(where.mask(batch)) for batch in rows]
-    return pa.Table.from_batches(matching_batches, schema)
+    return (batch.select([*names, KEY]).filter(where.mask(batch)) for batch in rows)
 
 
 def _first_current_offset(point: ReadPoint, offsets: PartitionOffsets, has_base: bool) -> int | str:

@@ -31,11 +31,12 @@ from jjq.plans.moved_offsets import check_selected_unmoved
 from jjq.plans.overlaps import as_overwrite
 from jjq.plans.overwrites import Overwrite, check_may_overwrite
 from jjq.plans.partial_swap import KEEP_RECORD, REMOVE_RECORD, LabelledBatch, check_no_stale_values, remaining_records
-from jjq.plans.plan import ALL_ROWS, Append, RowSummary, Swap, WritePlan, WriterBatch, correction_mode, skip_if_repeated
+from jjq.plans.plan import ALL_ROWS, Append, Swap, WritePlan, WriterBatch, correction_mode, skip_if_repeated
 from jjq.plans.preconditions import Precondition
 from jjq.plans.provenance import Provenance
 from jjq.plans.repeating import replacement_as_conflict
 from jjq.plans.segment_reuse import ChangedOffsets, copy_records
+from jjq.plans.summaries import RowSummary
 from jjq.plans.target import WriteStore, topic_at
 from jjq.scans.latest import partition_runs
 

@@ -19,9 +19,10 @@ from jjq.model import Commit, StagedFile, visible_name
 from jjq.plans.copies import RecordScan, filter_of, stage_records
 from jjq.plans.overwrites import Overwrite
 from jjq.plans.partition_values import PartitionColumn, distinct_values, matching_values
-from jjq.plans.plan import RowSummary, Swap, WriterBatch
+from jjq.plans.plan import Swap, WriterBatch
 from jjq.plans.provenance import Provenance
 from jjq.plans.repeating import current_topic_and_point
+from jjq.plans.summaries import RowSummary, SummaryCollector
 from jjq.plans.target import WriteStore
 
 
@@ -65,19 +66,20 @@ class FirstLoad(Swap):
             return None
         plan = Overwrite.of(topic, Provenance(read_at=point), self.replaces, self.columns)
         copies = list[StagedFile]()
-        summaries = list[RowSummary]()
+        summaries = SummaryCollector.for_store(store)
         with plan.aborting(store, copies):
             tables = map(pa.table, records.read_for_copy())
             stage_records(store.stage, topic, plan._admit_tables(topic, tables, summaries), copies)
-            return plan.commit(store, copies, batch, summaries)
+            return plan.commit(store, copies, batch, [summaries.finish(copies)])
 
     def _replaced_rows(self, records: RecordScan) -> Predicate:
         if not self.columns:
             return self.replaces
         is_keyed = bool(records.topic.key)
-        batches = records.read(column.name for column in self.columns)
-        values = [distinct_values(pa.table(batch), self.columns, is_keyed) for batch in batches]
-        return matching_values(values, self.columns)
+        summaries = SummaryCollector()
+        for batch in records.read(column.name for column in self.columns):
+            summaries.append(RowSummary(partition_values=[distinct_values(pa.table(batch), self.columns, is_keyed)]))
+        return matching_values(summaries.finish().partition_values, self.columns)
 
 
 def _have_same_definition(draft: Topic, topic: Topic) -> bool:

@@ -48,6 +48,17 @@ def time_extents(rows: pa.Table, columns: Iterable[PartitionColumn]) -> list[Tim
     return extents
 
 
+def merge_extents(all_extents: Sequence[TimeExtents]) -> list[TimeExtents]:
+    """Return one extent for each column, with one row for each period."""
+    merged_extents = []
+    for column in dict.fromkeys(extents.column for extents in all_extents):
+        table = pa.concat_tables(extents.table for extents in all_extents if extents.column == column)
+        periods = table.group_by("start", use_threads=False).aggregate([("time_min", "min"), ("time_max", "max")])
+        names = {"time_min_min": "time_min", "time_max_max": "time_max"}
+        merged_extents.append(TimeExtents(column, periods.rename_columns(names)))
+    return merged_extents
+
+
 def find_erased_period(
     topic: Topic, replaced_rows: Predicate, new_extents: Sequence[TimeExtents], zone_name: str | None
 ) -> ErasedPeriod | None:
@@ -58,10 +69,9 @@ def find_erased_period(
     from jjq.loading.options import parse_timezone  # imported late, because other writes do not need the loader
 
     zone = None if zone_name is None else parse_timezone(zone_name)
-    for column in dict.fromkeys(extents.column for extents in new_extents):
+    for column, table in merge_extents(new_extents):
         period = str(column.period)
-        table = pa.concat_tables(extents.table for extents in new_extents if extents.column == column)
-        starts = table["start"].unique().to_pylist()
+        starts = table["start"].to_pylist()
         edges = [*starts, *(last_value(start, period) for start in starts)]
         unwritten_labels = _local_labels(edges, period, zone) - _local_labels(_extreme_times(table), period, zone)
         if not unwritten_labels:
@@ -75,9 +85,8 @@ def find_erased_period(
 
 
 def _extreme_times(extents: pa.Table) -> list[datetime]:
-    """Return the first and last time of each period, which may occur in many rows of `extents`."""
-    merged = extents.group_by("start", use_threads=False).aggregate([("time_min", "min"), ("time_max", "max")])
-    return [*merged["time_min_min"].to_pylist(), *merged["time_max_max"].to_pylist()]
+    """Return the first and last time of each period."""
+    return [*extents["time_min"].to_pylist(), *extents["time_max"].to_pylist()]
 
 
 def _local_labels(utc_times: Iterable[datetime], period: str, zone: tzinfo | None) -> set[str]:

@@ -24,7 +24,6 @@ from jjq.plans.partition_values import PartitionColumn, distinct_values, matchin
 from jjq.plans.plan import (
     ALL_ROWS,
     ChangeRows,
-    RowSummary,
     Swap,
     WritePlan,
     WriterBatch,
@@ -37,6 +36,7 @@ from jjq.plans.preconditions import Precondition, check_may_change, check_same_t
 from jjq.plans.provenance import Provenance
 from jjq.plans.repeating import current_topic_and_point, repeat_on_conflict, replacement_as_conflict
 from jjq.plans.retaining_drafts import create_retaining_draft
+from jjq.plans.summaries import RowSummary
 from jjq.plans.target import WriteStore, topic_at
 
 Result = TypeVar("Result")

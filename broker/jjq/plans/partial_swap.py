@@ -49,7 +49,7 @@ def copy_remaining(
     where: Filter,
     files: list[StagedFile],
     tally: ChangeTally,
-    appended_keys: Sequence[pa.Array] = (),
+    appended_keys: Iterable[pa.Array] = (),
     dated_batches: Sequence[pa.RecordBatch] = (),
 ) -> int:
     """Copy the records that do not match `where` to the draft, and return the number of records that match.
@@ -286,7 +286,7 @@ def _merge_new_rows(
 
 
 def check_no_stale_values(
-    topic: Topic, labelled_batches: Iterable[LabelledBatch], keys: pa.Array, appended_keys: Sequence[pa.Array]
+    topic: Topic, labelled_batches: Iterable[LabelledBatch], keys: pa.Array, appended_keys: Iterable[pa.Array]
 ) -> None:
     """Raise InvalidArgument if a correction would make an outdated value of one of `keys` current.
 
@@ -310,7 +310,7 @@ def check_no_stale_values(
     for batch, actions in labelled_batches:
         collect_actions(batch["_key"], actions)
     # The empty chunk ensures that there is at least one table to concatenate.
-    for chunk in (*appended_keys, keys[:0]):
+    for chunk in itertools.chain(appended_keys, [keys[:0]]):
         collect_actions(chunk, pa.repeat(_ADD_RECORD, len(chunk)))
     last_actions = (
         pa.concat_tables(action_tables)

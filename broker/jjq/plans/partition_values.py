@@ -12,7 +12,8 @@ from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED
 from jjq.errors import InvalidArgument
 from jjq.filters.columns import resolve_comparable
-from jjq.filters.predicates import NEVER, Column, IsNull, Junction, OneOf, OneOfRows, Predicate
+from jjq.filters.predicates import NEVER, Column, IsNull, Junction, OneOf, Predicate
+from jjq.filters.value_sets import OneOfArrayRows
 from jjq.plans.periods import PeriodStart, period_ranges, period_starts
 
 
@@ -32,6 +33,18 @@ def distinct_values(rows: pa.Table, columns: Sequence[PartitionColumn], is_keyed
     values = pa.table([_values_of(rows, column) for column in columns], names)
     if is_keyed:
         values = values.filter(pc.invert(rows[DELETED].fill_null(False)))
+    return _distinct_rows(values)
+
+
+def merge_values(arrays: Sequence[pa.Array]) -> list[pa.Array]:
+    """Merge results of `distinct_values` into at most one."""
+    if len(arrays) < 2:
+        return list(arrays)
+    return [_distinct_rows(pa.Table.from_batches(map(pa.RecordBatch.from_struct_array, arrays)))]
+
+
+def _distinct_rows(values: pa.Table) -> pa.Array:
+    names = values.schema.names
     distinct_rows = values.group_by(names, use_threads=False).aggregate([])
     return pa.StructArray.from_arrays([distinct_rows[name].combine_chunks() for name in names], names)
 
@@ -43,18 +56,29 @@ def _values_of(rows: pa.Table, column: PartitionColumn) -> pa.ChunkedArray:
 
 
 def matching_values(arrays: Sequence[pa.Array], columns: Sequence[PartitionColumn]) -> Predicate:
-    """Return the condition that a row has one of the combinations from `distinct_values`. Null equals null."""
-    if not arrays:
+    """Return the condition that a row has one of the combinations from `distinct_values`. Null equals null.
+
+    The condition lists each column's values separately, so that statistics can prune by them. It compares whole rows
+    only if those lists would also allow an unwanted combination.
+    """
+    if not any(map(len, arrays)):
         return NEVER
-    operands = [_operand(column, field.type) for column, field in zip(columns, arrays[0].type, strict=True)]
+    (combinations,) = merge_values(arrays)
+    operands = [_operand(column, field.type) for column, field in zip(columns, combinations.type, strict=True)]
+    column_values = [
+        values.cast(operand.type) for operand, values in zip(operands, combinations.flatten(), strict=True)
+    ]
     try:
-        combinations = {tuple(map(_constant, row.values())) for array in arrays for row in array.to_pylist()}
+        constants = [list(map(_constant, values.unique().to_pylist())) for values in column_values]
     except OverflowError as error:
         names = ", ".join(map(str, columns))
         raise InvalidArgument(
             f"a dynamic overwrite by {names} has a year outside 1 to 9999, so nothing was written; correct those rows"
         ) from error
-    return _any_of(operands, list(combinations))
+    terms = list(map(_is_in, operands, constants))
+    if len(combinations) < math.prod(map(len, constants)):
+        terms.append(OneOfArrayRows(tuple(operands), (), tuple(column_values)))
+    return Junction(True, tuple(terms))
 
 
 def _operand(column: PartitionColumn, kind: pa.DataType) -> Column:
@@ -65,21 +89,6 @@ def _operand(column: PartitionColumn, kind: pa.DataType) -> Column:
 
 def _constant(value: Any) -> Any:
     return value.encode() if isinstance(value, str) else value
-
-
-def _any_of(columns: Sequence[Column], combinations: Sequence[tuple[Any, ...]]) -> Predicate:
-    """Return the condition that a row has one of these combinations of values.
-
-    The condition lists each column's values separately, so that statistics can prune by them. It compares whole rows
-    only if those lists would also allow an unwanted combination.
-    """
-    if not combinations:
-        return NEVER
-    values_by_column = [list(dict.fromkeys(values)) for values in zip(*combinations, strict=True)]
-    terms = list(map(_is_in, columns, values_by_column))
-    if len(combinations) < math.prod(map(len, values_by_column)):
-        terms.append(OneOfRows(tuple(columns), tuple(combinations)))
-    return Junction(True, tuple(terms))
 
 
 def _is_in(column: Column, values: Sequence[Any]) -> Predicate:

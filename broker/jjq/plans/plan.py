@@ -13,7 +13,7 @@ import itertools
 import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar
 
 import pyarrow as pa
 
@@ -28,10 +28,9 @@ from jjq.history.continuation import CORRECT
 from jjq.history.versions import Change
 from jjq.model import DRAFT_PREFIX, Commit, PartitionOffsets, StagedFile, TopicOffsets, is_hidden, visible_name
 from jjq.plans.copies import RecordScan, filter_of, stage_records
-from jjq.plans.deletes import find_deletes, record_superseded
-from jjq.plans.inserts import find_collision, inserts_and_deletes, new_keys
+from jjq.plans.deletes import record_superseded, stage_deletes
+from jjq.plans.inserts import find_collision, inserts_and_deletes
 from jjq.plans.key_advice import warn_if_properties_need_key
-from jjq.plans.local_periods import TimeExtents
 from jjq.plans.new_rows import with_checked_times
 from jjq.plans.overlaps import as_overwrite, commit_overwrite, has_later_match
 from jjq.plans.partial_swap import copy_remaining, required_keys
@@ -44,12 +43,16 @@ from jjq.plans.preconditions import (
     was_trimmed,
 )
 from jjq.plans.repeating import repeat_on_conflict, replacement_as_conflict
+from jjq.plans.summaries import RowSummary, SummaryCollector
 from jjq.plans.tally import ChangeTally
-from jjq.plans.target import DATABASE_BYTES, StageOwner, WriteStore, topic_at
+from jjq.plans.target import StageOwner, WriteStore, topic_at
+from jjq.plans.write_details import with_counts
+from jjq.plans.written_keys import WrittenKeys, read_written_keys
 from jjq.reports import Progress, no_progress
 
 Result = TypeVar("Result")
 ALL_ROWS: Predicate = Junction(True)
+_ADMITTED_ROWS = 1 << 20  # at once, to limit the memory for their keys
 _log = logging.getLogger("jjq.topic")
 
 
@@ -73,21 +76,6 @@ class WriterBatch:
         return {name: getattr(self, name) for name in ("writer_id", "batch_id", "query_id", "run_id")}
 
 
-class RowSummary(NamedTuple):
-    """What a commit needs to know about some staged rows."""
-
-    keys: Sequence[pa.Array] = ()  # their record keys
-    changes: Sequence[pa.Array] = ()  # from `inserts_and_deletes`
-    partition_values: Sequence[pa.Array] = ()  # from `distinct_values`
-    edit_counts: Sequence[int] = ()  # from `EditRecords.stage_edits`
-    time_extents: Sequence[TimeExtents] = ()
-    delete_counts: Sequence[int] = ()  # how many of the edits are deletes
-
-    @classmethod
-    def combine(cls, summaries: Sequence[RowSummary]) -> RowSummary:
-        return cls(*([item for items in field for item in items] for field in zip(*summaries, strict=True)))
-
-
 class WritePlan(abc.ABC):
     def admit(self, rows: pa.Table, key: Sequence[str], inserted: pa.Array | None = None) -> RowSummary:
         """Check rows before they are staged, and return their summary. Raises InvalidArgument for a forbidden row.
@@ -107,16 +95,17 @@ class WritePlan(abc.ABC):
     ) -> Commit:
         """Admit, stage and commit records in this process. They have the columns that `stage_records` takes."""
         files = list[StagedFile]()
-        summaries = list[RowSummary]()
+        summaries = SummaryCollector.for_store(store)
         with self.aborting(store, files):
             stage_records(store.stage, topic, self._admit_tables(topic, records, summaries), files)
-            return self.commit(store, files, None, summaries)
+            return self.commit(store, files, None, [summaries.finish(files)])
 
     def _admit_tables(
-        self, topic: Topic, records: Iterable[pa.Table], summaries: list[RowSummary]
+        self, topic: Topic, records: Iterable[pa.Table], summaries: SummaryCollector
     ) -> Iterator[pa.RecordBatch]:
         for table in records:
-            summaries.append(self.admit(table, topic.key or ("_key",)))
+            for start in range(0, max(1, len(table)), _ADMITTED_ROWS):
+                summaries.append(self.admit(table.slice(start, _ADMITTED_ROWS), topic.key or ("_key",)))
             yield from table.to_batches()
 
     @abc.abstractmethod
@@ -201,7 +190,8 @@ class ChangeRows(WritePlan):
         is_delete = rows[DELETED].fill_null(False)
         if not self.may_delete and pc.any(is_delete).as_py():
             raise InvalidArgument(f"a topic with the property {APPEND_ONLY} takes no deletes; set it to false first")
-        return RowSummary(changes=[inserts_and_deletes(keys, is_delete, inserted)])
+        changes = inserts_and_deletes(keys, is_delete, inserted)
+        return RowSummary(changes=[changes] if len(changes) else [])
 
     def commit(
         self,
@@ -218,11 +208,24 @@ class ChangeRows(WritePlan):
         topic = store.topic(self.topic) if self.read_at is None else store.topic_by_id(self.read_at.topic_id)
         point = self.read_at or ReadPoint.of(topic)
         summary = RowSummary.combine(admitted)
-        if (error := self._find_collision_error(topic, point, summary)) is not None:
-            return skip_if_repeated(store, files, batch, point, error)
+        deletes = list[StagedFile]()
+        owner = batch.owner if batch else None
+        inserted_count = deleted_count = 0
+        with self.aborting(store, deletes):
+            for written_keys in read_written_keys(store, topic, summary, is_merge=self.replaces is None):
+                if (error := self._find_collision_error(topic, point, written_keys)) is not None:
+                    self.abort(store, deletes)
+                    return skip_if_repeated(store, files, batch, point, error)
+                if self.replaces is None:  # a key that the write inserts or deletes twice counts once
+                    inserted_count += sum(map(len, written_keys.keys))
+                    deleted_count += sum(map(len, written_keys.deleted_keys))
+                else:
+                    stage_deletes(store, topic, point, self.replaces, written_keys, owner, deletes)
         if self.replaces is None:
+            other_count = sum(map(len, summary.changes)) + sum(file.rows for file in summary.unlisted_files)
+            updated_count = sum(file.rows for file in files) - other_count
+            store = with_counts(store, inserted_count, updated_count, deleted_count)
             return commit_files(store, files, batch, point, self.change)
-        deletes = _stage_rows(store, topic, find_deletes(topic, point, self.replaces, summary.keys), batch)
         change = Change("overwrite" if files else "delete", sum(file.rows for file in deletes))
         commit_at = functools.partial(commit_files, store, [*files, *deletes], batch, change=change)
         with self.aborting(store, deletes):
@@ -234,16 +237,18 @@ class ChangeRows(WritePlan):
             record_superseded(point)
         return commit
 
-    def _find_collision_error(self, topic: Topic, point: ReadPoint, summary: RowSummary) -> InvalidArgument | None:
+    def _find_collision_error(
+        self, topic: Topic, point: ReadPoint, written_keys: WrittenKeys
+    ) -> InvalidArgument | None:
         """Return an error if a new row has the key of an existing row that the write must not replace."""
         if self.replaces == ALL_ROWS:
             return None
         if self.replaces is None:
-            key = find_collision(topic, point, new_keys(summary.changes))
+            new_keys = written_keys.keys.without(written_keys.deleted_keys)
+            key = find_collision(topic, point, new_keys, partitions=written_keys.partitions)
             advice = "match that row and update it" if self.may_delete else f"set the property {APPEND_ONLY} to false"
         else:
-            written_keys = pa.chunked_array(summary.keys, pa.binary()).cast(pa.large_binary())
-            key = find_collision(topic, point, written_keys, self.replaces)
+            key = find_collision(topic, point, written_keys.keys, self.replaces, written_keys.partitions)
             advice = "include that row in the condition"
         if key is None:
             return None
@@ -315,7 +320,7 @@ class Swap(WritePlan):
         self, store: WriteStore, topic: Topic, records: Iterable[pa.Table], progress: Progress = no_progress
     ) -> Commit:
         files = list[StagedFile]()
-        summaries = list[RowSummary]()
+        summaries = SummaryCollector.for_store(store)
         with self.aborting(store, files):
             rows, is_partial = self._admit_tables(topic, records, summaries), self.replaces != ALL_ROWS
             if self.brings_times:
@@ -323,9 +328,8 @@ class Swap(WritePlan):
             # Rows with their own timestamps are merged among the copies later. Listing them leaves none to stage here.
             dated_batches = list(rows) if self.brings_times and is_partial else []
             stage_records(store.stage, store.topic(self.draft), rows, files)
-            return self._copy_and_commit(
-                store, files, None, () if dated_batches else summaries, dated_batches, progress
-            )
+            admitted = [] if dated_batches else [summaries.finish(files)]
+            return self._copy_and_commit(store, files, None, admitted, dated_batches, progress)
 
     def commit(
         self,
@@ -405,7 +409,9 @@ class Swap(WritePlan):
         with Append().aborting(store, copies):  # the draft may hold the new rows
             if self.read_at is not None and self.replaces != ALL_ROWS:
                 records = RecordScan.at_point(topic_at(store, self.read_at), self.read_at, progress)
-                keys = RowSummary.combine(summaries).keys
+                summary = RowSummary.combine(summaries)
+                unlisted_keys = (rows["_key"] for rows in store.backend.read_staged_keys(summary.unlisted_files))
+                keys = itertools.chain(summary.keys, unlisted_keys)
                 removed_count = copy_remaining(
                     store, self.draft, records, filter_of(self.replaces), copies, self.tally(store), keys, dated_batches
                 )
@@ -484,14 +490,6 @@ def skip_if_repeated(
         with contextlib.suppress(CommitConflict):
             return commit_files(store, topic_files, batch, stale_point)
     raise error
-
-
-def _stage_rows(store: WriteStore, topic: Topic, rows: pa.Table, batch: WriterBatch | None) -> list[StagedFile]:
-    if not len(rows):
-        return []
-    with store.stage(owner=batch.owner if batch else None, inline_bytes=DATABASE_BYTES) as stage:
-        stage.write(topic, rows)
-        return stage.finish()
 
 
 def commit_files(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import logging
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -15,11 +15,11 @@ from jjq.access.read_point import ReadPoint
 from jjq.api.topic import Topic
 from jjq.base.checks import check_version, counted, short_repr
 from jjq.base.clock import format_duration, format_iso
-from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED, without_deleted
 from jjq.config import TopicConfig, format_setting
 from jjq.errors import DataLoss, Hint, InvalidArgument
-from jjq.format.sealed import rebatch
+from jjq.format.key_sets import KEY, KeySet
+from jjq.format.spill import SortedNumbers
 from jjq.history.swap_record import BackdatedRange
 from jjq.history.versions import Change
 from jjq.model import LogPosition, StagedFile, TableRead, TopicRow
@@ -29,14 +29,15 @@ from jjq.plans.gaps import advising_a_copy
 from jjq.plans.plan import ChangeRows, Swap
 from jjq.plans.preconditions import check_may_change, warn_of_unknown_trim
 from jjq.plans.segment_reuse import copy_records
+from jjq.plans.written_keys import divide_into_rounds
 from jjq.reports import Progress, no_progress
 from jjq.scans.feed_commits import versions_after
 from jjq.scans.history import emptied_at, table_start_offsets
+from jjq.scans.latest import rows_at_each
 from jjq.scans.past import PastTable, locate
 from jjq.scans.planning import lookup_parts
 from jjq.start import At, parse
 
-_CHUNK_BYTES = 64 << 20  # each comparison with the changed keys visits all of them
 _LOOKUP_KEYS = 1000  # more keys are found by a scan
 _STRUCTURAL_SETTINGS = ("key", "sequence_by", "cleanup_policy", "timestamps")
 RETENTION_LIMITS = ("retention_us", "retention_bytes", "retention_segments", "history_us")
@@ -227,34 +228,50 @@ class Restore:
             self._store, self._topic.name, mode, self._point, schema=schema, partitions=partitions, **settings
         )
 
-    def _read_earlier_rows(self, keys: pa.Array, progress: Progress) -> Iterator[pa.RecordBatch]:
-        """Reads the earlier rows of these record keys. The result may include other keys."""
+    def _read_earlier_rows(
+        self, keys: KeySet, partitions: Sequence[int] | None, progress: Progress
+    ) -> Iterator[pa.RecordBatch]:
+        """Reads the earlier rows of these record keys, which belong to `partitions`."""
         topic = self._topic
-        if len(keys) > _LOOKUP_KEYS or not topic.uses_snapshots():
-            return RecordScan(topic, self._end_positions, True, progress).read_for_copy()
-        lookups = [
-            lookup._replace(
-                end=self.end_offsets[lookup.partition], lineage=self._end_positions[lookup.partition].lineage
-            )
-            for lookup in lookup_parts(topic, keys.to_pylist())
-        ]
-        return topic.read_table(TableRead(lookups, topic.select(None), COPIED_METADATA))
+        if keys.added_count <= _LOOKUP_KEYS and topic.uses_snapshots():
+            lookups = [
+                lookup._replace(
+                    end=self.end_offsets[lookup.partition], lineage=self._end_positions[lookup.partition].lineage
+                )
+                for lookup in lookup_parts(topic, [key for chunk in keys for key in chunk.to_pylist()])
+            ]
+            yield from keys.select(topic.read_table(TableRead(lookups, topic.select(None), COPIED_METADATA)))
+            return
+        records = RecordScan(topic, self._end_positions, True, progress)
+        tasks = [task for task in records.plan() if partitions is None or task.part.rows.partition in partitions]
+        if not keys.is_on_disk:
+            yield from keys.select(records._replace(tasks=tasks).read_for_copy())
+            return
+        for task in tasks:  # find the offsets first, so that whole rows are neither spilled nor reordered
+            partition_records = records._replace(tasks=[task])
+            offsets = SortedNumbers(0, task.part.rows.end, pa.int64())
+            for rows in keys.select(partition_records._replace(progress=no_progress).read([KEY, "_offset"])):
+                offsets.add(rows["_offset"])
+            yield from rows_at_each(offsets, partition_records.read_for_copy(["_offset"]))
 
     def _reversed_changes(self, progress: Progress) -> Iterator[pa.RecordBatch]:
         """Yields the earlier row of each key that has changed, or a delete if it had none."""
         topic = self._topic
-        current_end_offsets = self._point.ends
-        restored_keys = list[pa.Array]()
-        changed_keys = topic.read(self.end_offsets, current_end_offsets, [], ["_key"]).read_all()["_key"].unique()
-        earlier_batches = rebatch(self._read_earlier_rows(changed_keys, progress), _CHUNK_BYTES)
-        for batch in earlier_batches:
-            restored_rows = batch.filter(pc.is_in(batch["_key"], changed_keys))
-            restored_keys.append(restored_rows["_key"])
-            yield restored_rows
-        rows = topic.read(self.end_offsets, current_end_offsets, topic.key, ["_key"], latest_by_key=True).read_all()
-        added_rows = rows.filter(pc.invert(pc.is_in(rows["_key"], pa.chunked_array(restored_keys, pa.binary()))))
-        self._removed_count = len(added_rows)
-        yield from added_rows.append_column(DELETED, pa.repeat(True, len(added_rows))).to_batches()
+        change_counts = {p: end - self.end_offsets[p] for p, end in self._point.ends.items()}
+        self._removed_count = 0
+        for partitions in divide_into_rounds(topic, change_counts):
+            numbers = range(topic.partitions) if partitions is None else partitions
+            start_offsets = {partition: self.end_offsets[partition] for partition in numbers}
+            end_offsets = {partition: self._point._end_position(partition).offset for partition in numbers}
+            read_changes = functools.partial(topic.read, start_offsets, end_offsets, partitions=partitions)
+            changed_keys = KeySet(rows[KEY] for rows in read_changes([], [KEY]))
+            restored_keys = KeySet()
+            for rows in self._read_earlier_rows(changed_keys, partitions, progress):
+                restored_keys.add_keys(rows[KEY])
+                yield rows
+            for rows in restored_keys.select(read_changes(topic.key, [KEY], latest_by_key=True), is_member=False):
+                self._removed_count += len(rows)
+                yield rows.append_column(DELETED, pa.repeat(True, len(rows)))
 
 
 def raised_limits(current_topic: TopicRow, replaced_topic: TopicRow) -> dict[str, int | None]:

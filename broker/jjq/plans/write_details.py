@@ -8,26 +8,26 @@ from typing import Any, TypeVar, cast
 from jjq.api.topic import Topic
 from jjq.history.versions import WriteDetails
 from jjq.model import Commit, StagedFile, is_hidden
-from jjq.plans.inserts import count_inserts_and_deletes
-from jjq.plans.plan import RowSummary
+from jjq.plans.summaries import RowSummary
 from jjq.plans.target import WriteStore
 
 StoreType = TypeVar("StoreType", bound=WriteStore)
+_COUNTED_COMMANDS = ("merge", "update", "delete")
 
 
 class _StoreWithDetails:
     def __init__(self, store: WriteStore, details: WriteDetails) -> None:
-        self._store = store
-        self._details = details
+        self.store = store
+        self.details = details
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._store, name)
+        return getattr(self.store, name)
 
     def commit(self, *arguments: Any, **keywords: Any) -> Commit:
-        return self._store.commit(*arguments, **keywords, details=self._details)
+        return self.store.commit(*arguments, **keywords, details=self.details)
 
     def swap_topic(self, *arguments: Any, **keywords: Any) -> Topic:
-        return self._store.swap_topic(*arguments, **keywords, details=self._details)
+        return self.store.swap_topic(*arguments, **keywords, details=self.details)
 
 
 def with_details(store: StoreType, details: WriteDetails | None) -> StoreType:
@@ -35,13 +35,21 @@ def with_details(store: StoreType, details: WriteDetails | None) -> StoreType:
     return store if details is None else cast(StoreType, _StoreWithDetails(store, details))
 
 
+def with_counts(store: StoreType, inserted: int, updated: int, deleted: int) -> StoreType:
+    """Return a store whose details have the counts of a merge, which only its commit can find."""
+    if not isinstance(store, _StoreWithDetails) or store.details.command not in _COUNTED_COMMANDS:
+        return store
+    details = store.details._replace(inserted=inserted, updated=updated, deleted=deleted)
+    return cast(StoreType, _StoreWithDetails(store.store, details))
+
+
 def count_changes(details: WriteDetails, files: Sequence[StagedFile], summaries: Sequence[RowSummary]) -> WriteDetails:
     """Add the inserted, updated and deleted rows to the details of a merge, update or delete.
 
-    A keyed topic's files have all three kinds of change. Without a key, the topic's files have only the inserts, and
-    the summaries count the edits.
+    Without a key, the topic's files have only the inserts, and the summaries count the edits. The commit of a merge by
+    key corrects the counts with `with_counts`.
     """
-    if details.command not in ("merge", "update", "delete"):
+    if details.command not in _COUNTED_COMMANDS:
         return details
     summary = RowSummary.combine(summaries)
     written_count = sum(file.rows for file in files if not is_hidden(file.topic))
@@ -50,9 +58,6 @@ def count_changes(details: WriteDetails, files: Sequence[StagedFile], summaries:
         inserted = written_count
         deleted = sum(summary.delete_counts)
         updated = sum(summary.edit_counts) - deleted
-    elif summary.changes:
-        inserted, deleted = count_inserts_and_deletes(summary.changes)
-        updated = written_count - sum(map(len, summary.changes))
     elif details.command == "merge":
         inserted = written_count
     elif details.command == "update":

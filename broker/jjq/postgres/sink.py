@@ -5,24 +5,29 @@ from __future__ import annotations
 import contextlib
 import functools
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import TypeVar
 
 import pyarrow as pa
 
+from jjq.catalog.rows import staged_segment
 from jjq.errors import JjqError, ObjectStoreUnavailable, StagedFileMissing
-from jjq.format.sealed import SealedWriter, sealed_path
+from jjq.format.codec import NO_TS
+from jjq.format.sealed import SealedReader, SealedWriter, sealed_path
 from jjq.model import Segment, StagedFile, StagedRows, TableSnapshot
 from jjq.postgres.commits import Commits
 from jjq.postgres.driver import PostgresDriver
 from jjq.storage.bucket import packs
 from jjq.storage.bucket.cold import ColdStore, segment_key, staged_key
 from jjq.storage.bucket.object_store import OWNER, ObjectStore
+from jjq.storage.bucket.reader import ColdReader
 from jjq.storage.contracts import CommitBatch, CommitResult
 from jjq.storage.upkeep import Rewrite
 from jjq.system import files, scratch
 
+Result = TypeVar("Result")
 _clean_up_once = functools.cache(scratch.remove_abandoned)  # maintenance may always run on another machine
 
 
@@ -108,24 +113,28 @@ class Bucket:
         if keys:
             self._driver.scoped(min(keys)).run("abort_uploads", durable=True, keys=list(keys.values()))
 
+    def with_objects(self, read: Callable[[ObjectStore], Result]) -> Result:
+        """Calls `read` with the object store, and again if it fails because another process has moved the data."""
+        cached_store = self._recent_objects()
+        try:
+            return read(cached_store)
+        except (FileNotFoundError, ObjectStoreUnavailable):
+            if (current_store := self.objects()).url == cached_store.url:
+                raise
+            return read(current_store)
+
     @contextlib.contextmanager
     def temporary_copy(self, key: str, name: str) -> Iterator[Path]:
         """Yields a temporary copy of an object. Raises FileNotFoundError or StoreError."""
         with scratch.ScratchDirectory() as directory:
             path = Path(directory, name)
-            cached_store = self._recent_objects()
 
             def download(objects: ObjectStore) -> None:
                 source = objects.open(key)
                 with files.translate_read_errors(path), path.open("wb") as file:
                     file.writelines(source.chunks())
 
-            try:
-                download(cached_store)
-            except (FileNotFoundError, ObjectStoreUnavailable):
-                if (current_store := self.objects()).url == cached_store.url:
-                    raise
-                download(current_store)  # another process has moved the data
+            self.with_objects(download)
             yield path
 
 
@@ -164,6 +173,10 @@ class PostgresSink:
 
     def local_copy(self, file: StagedFile) -> contextlib.AbstractContextManager[Path]:
         return self._bucket.temporary_copy(_keys_by_id([file])[file.uuid], self._bucket.scratch(file.uuid).name)
+
+    def open_staged(self, file: StagedFile, schema: pa.Schema) -> SealedReader:
+        segment = replace(staged_segment(file, 0, NO_TS, 0), key=staged_key(file))
+        return self._bucket.with_objects(lambda objects: ColdReader(objects, segment, schema))
 
     def commit(self, batch: CommitBatch) -> CommitResult:
         if not batch.is_checked:

@@ -330,6 +330,20 @@ def rows_at(offsets: pa.Array, batches: Iterable[pa.RecordBatch]) -> Iterator[pa
             )
 
 
+def rows_at_each(chunks: Iterable[pa.Array], batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    """Like `rows_at`, for sorted offsets that come in non-empty chunks."""
+    unread_chunks = iter(chunks)
+    offsets = next(unread_chunks, None)
+    for batch in batches if offsets is not None else ():
+        while offsets is not None:
+            yield from rows_at(offsets, [batch])
+            if offsets[-1].as_py() > batch["_offset"][-1].as_py():
+                break
+            offsets = next(unread_chunks, None)
+        if offsets is None:
+            return
+
+
 def without_deletes(topic: TopicState, rows: pa.RecordBatch) -> pa.RecordBatch:
     """Drops the deletes from `rows`, which must have the columns of `with_delete_marker`."""
     if topic.key:

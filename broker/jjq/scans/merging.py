@@ -20,7 +20,7 @@ from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED
 from jjq.filters.pruning import intersect
 from jjq.format.snapshots import digest_deleted_key
-from jjq.format.spill import SortedNumbers, Spill, group_by_hash
+from jjq.format.spill import SortedNumbers, Spill, group_by_hash, group_into_tables
 from jjq.model import Slice, TableSnapshot
 from jjq.scans import latest
 
@@ -93,19 +93,6 @@ def integer_key(topic: TopicState) -> pa.Field | None:
     It cannot with `sequence_by`, because the deletes in such a snapshot have no key columns.
     """
     return None if topic.config.sequence_by else latest.integer_key(topic)
-
-
-def group_into_tables(batches: Iterable[pa.RecordBatch], max_bytes: int) -> Iterator[pa.Table]:
-    pending_batches = []
-    free_bytes = max_bytes
-    for batch in batches:
-        pending_batches.append(batch)
-        if (free_bytes := free_bytes - batch.get_total_buffer_size()) <= 0:
-            yield pa.Table.from_batches(pending_batches)
-            pending_batches = []
-            free_bytes = max_bytes
-    if pending_batches:
-        yield pa.Table.from_batches(pending_batches)
 
 
 def merge_snapshot_and_tail(

@@ -364,6 +364,9 @@ class SegmentSink(Protocol):
     def local_copy(self, file: StagedFile) -> AbstractContextManager[Path]:
         """A persisted file on this machine's disk. Raises FileNotFoundError."""
 
+    def open_staged(self, file: StagedFile, schema: pa.Schema) -> SealedReader:
+        """A reader of a persisted file, whose offsets start at 0. Raises FileNotFoundError or DamagedSegment."""
+
     def check(self, staged: Sequence[StagedFile]) -> None:
         """Checks staged files early, so that a commit under a lock skips this slow step. Raises StagedFileMissing."""
 

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import functools
 import uuid
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager
 
 import pyarrow as pa
 
+from jjq.base.background import map_concurrently
 from jjq.catalog.rows import staged_segment
 from jjq.columns import compute as pc
 from jjq.columns.schema import physical_schema_of
@@ -14,12 +17,16 @@ from jjq.config import TopicConfig
 from jjq.errors import DamagedSegment, StagedFileMissing
 from jjq.format import flatbuffers
 from jjq.format.codec import NO_TS, crc32c
-from jjq.format.sealed import SealedWriter, file_crc
+from jjq.format.projection import fields_to_read
+from jjq.format.sealed import SealedWriter
 from jjq.model import StagedFile, StagedRows, TopicRow
 from jjq.storage.batch_size import BatchSize
 from jjq.storage.contracts import SegmentSink
 from jjq.storage.topic_cache import TopicMetadata
 from jjq.system import files
+
+_CONCURRENT_READS = 32
+_CONCURRENT_ROWS = 500_000
 
 
 class PartitionWriter:
@@ -139,15 +146,25 @@ def read_staged(sink: SegmentSink, metadata: TopicMetadata, names: list[str], fi
     """Some columns of a staged file. Raises StagedFileMissing."""
     if isinstance(file, StagedRows):
         return pa.Table.from_batches([decode_rows(file, metadata).select(names)])
-    options = pa.ipc.IpcReadOptions(included_fields=list(map(metadata.staged_schema(file).get_field_index, names)))
+    schema = metadata.staged_schema(file)
     try:
-        with sink.local_copy(file) as path, files.translate_read_errors(path):
-            if file_crc(path) != (file.length, file.crc):
-                raise _mismatch_error(file)
-            with pa.memory_map(str(path)) as source:
-                return pa.ipc.open_file(source, options=options).read_all()
+        batches = sink.open_staged(file, schema).scan(0, file.rows, fields_to_read(schema, pa.schema([]), names))
+        return pa.Table.from_batches([batch.select(names) for _, batch in batches])
     except FileNotFoundError as error:
         raise StagedFileMissing(f"the staged file {file.uuid} is gone; write the batch again") from error
+    except DamagedSegment as error:
+        raise _mismatch_error(file) from error
+
+
+def read_each_staged(
+    sink: SegmentSink, metadata: TopicMetadata, names: list[str], staged: Sequence[StagedFile]
+) -> Iterator[pa.Table]:
+    """Yields some columns of each staged file of a topic. The reads of small files overlap."""
+    for file in staged:
+        metadata.staged_schema(file)  # or each thread would query the schema
+    max_rows = max((file.rows for file in staged), default=0)
+    concurrency = min(_CONCURRENT_READS, 2 + _CONCURRENT_ROWS // max(1, max_rows))
+    return map_concurrently(functools.partial(read_staged, sink, metadata, names), staged, concurrency)
 
 
 def check_description(sink: SegmentSink, file: StagedFile, metadata: TopicMetadata) -> None:

@@ -64,7 +64,7 @@ class RealTimeSink:
             files = stage.finish()
         try:
             with plan.aborting(store, files):
-                plan.commit(store, files, admitted=staging.summaries)
+                plan.commit(store, files, admitted=[staging.summaries.finish()])
         except InvalidArgument:
             # A repeated task collides with the rows that it wrote before, so try again without those rows.
             new_rows = _without_stored(staging.topic(str(self._options.topic)), self._target.target_schema, batch)

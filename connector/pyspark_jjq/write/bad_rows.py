@@ -30,7 +30,7 @@ def stage_rows(
 ) -> None:
     """Stage a non-empty batch. Rows that cannot be stored go to the deadLetter topic, or else fail the write."""
     if target.options.dead_letter is not None:
-        batch = _without_bad_rows(target, staging, batch, dead_letter_source)
+        batch = without_bad_rows(target, staging, batch, dead_letter_source)
         if not len(batch):
             return
     try:
@@ -42,7 +42,7 @@ def stage_rows(
         raise row_error from None
 
 
-def _without_bad_rows(
+def without_bad_rows(
     target: Destination, staging: Staging, batch: pa.RecordBatch, dead_letter_source: DeadLetterSource
 ) -> pa.RecordBatch:
     """Stage the rows that cannot be stored as dead letters, and return the other rows.

@@ -30,6 +30,7 @@ from jjq.integration import (
     Overwrite,
     PartitionColumn,
     RowSummary,
+    SummaryCollector,
     WriteDetails,
     WritePlan,
     WriterBatch,
@@ -60,7 +61,7 @@ class Staging:
 
     store: Store
     stage: Stage
-    summaries: list[RowSummary] = field(default_factory=list)
+    summaries: SummaryCollector = field(default_factory=SummaryCollector)
     topics: dict[str, Topic] = field(default_factory=dict)
 
     def topic(self, name: str) -> Topic:
@@ -224,6 +225,17 @@ class Destination(abc.ABC):
     def all_have_keys(self, batch: pa.RecordBatch) -> bool:
         """Return whether the partition of every row is independent of the task that wrote it."""
         return any(not column.null_count for column in self._routing_columns(batch))
+
+    def find_updates(self, batch: pa.RecordBatch) -> pa.Array | None:
+        """Return whether each row of a MERGE by key is an update. Return None for any other write."""
+        if not (self.has_change_columns and isinstance(self.plan, ChangeRows) and self.plan.checks_inserts):
+            return None
+        _, is_insert = _change_columns(batch)
+        return pc.invert(pc.or_(is_insert, batch[DELETED].fill_null(False)))
+
+    def key_bytes(self, batch: pa.RecordBatch) -> int:
+        """Estimate the size of the rows' record keys."""
+        return sum(column.nbytes for column in self._routing_columns(batch))
 
     def _routing_arguments(self, topic: Topic, batch: pa.RecordBatch, task: int) -> dict[str, Any]:
         """The arguments of `Stage.write` that send rows without a key to the task's partition."""

@@ -16,21 +16,24 @@ from pyspark.sql.datasource import WriterCommitMessage
 from jjq import StagedFile, Store
 from jjq.integration import DATABASE_BYTES, QueryInfo, RowSummary, StageOwner, WrittenTopic
 from pyspark_jjq.write.backfills import TaskSession
-from pyspark_jjq.write.bad_rows import stage_rows
+from pyspark_jjq.write.bad_rows import stage_rows, without_bad_rows
 from pyspark_jjq.write.dead_letters import DeadLetterSource
 from pyspark_jjq.write.destination import Destination, Staging
 from pyspark_jjq.write.empty_arrays import repair_empty_arrays
 from pyspark_jjq.write.query_records import written_topic
+from pyspark_jjq.write.task_stages import TaskStages
 
 # A task does not know how many others there are, so its allowance shrinks with its number. Tasks of equal size send at
 # most DRIVER_BYTES together, and no sizes whatever add up to more than 180 MiB.
 DRIVER_BYTES = 16 << 20
 TASK_BYTES = 4 << 20
+_KEY_SHARE = 4  # the keys of a task's files may fill its allowance divided by this
+_BAD_ROW_BYTES = 64 << 10  # with deadLetter, each row that the driver must check uses this much of an allowance
 
 
 @dataclass(frozen=True)
 class TaskOutput(WriterCommitMessage):
-    """A task's output, with its query and run IDs (None in most batch writes). It has either files or rows."""
+    """A task's output, with its query and run IDs (None in most batch writes). Beside rows, its files are dead letters."""
 
     files: tuple[StagedFile, ...]
     query_id: str | None = None
@@ -71,7 +74,7 @@ def write_task(
 ) -> TaskOutput:
     """Return a task's rows in its commit message if they are few, and otherwise stage them as files.
 
-    `store` opens the store, and is called only to stage files. After an error, no files remain.
+    `store` opens the store, and is called only to stage files or to find bad rows. After an error, no files remain.
     """
     unread_batches = (repair_empty_arrays(batch) for batch in batches if batch.num_rows)
     buffered_batches = []
@@ -84,14 +87,50 @@ def write_task(
     if free_bytes >= 0:
         rows = _serialize_batches(buffered_batches)
         if len(rows) <= message_allowance(task):
-            return TaskOutput((), task=task, rows=rows)
-    task_store = store()
-    with task_store.stage(default_partition=task, owner=owner) as stage:
-        staging = Staging(task_store, stage)
-        for batch in itertools.chain(buffered_batches, unread_batches):
-            stage_rows(target, staging, batch, task, dead_letter_source)
+            row_count = sum(map(len, buffered_batches))
+            if target.options.dead_letter is None or row_count * _BAD_ROW_BYTES <= message_allowance(task):
+                return TaskOutput((), task=task, rows=rows)
+            return _set_bad_rows_aside(target, buffered_batches, task, owner, store(), dead_letter_source)
+    all_batches = itertools.chain(buffered_batches, unread_batches)
+    return _stage_files(target, all_batches, task, owner, store(), dead_letter_source)
+
+
+def _set_bad_rows_aside(
+    target: Destination,
+    batches: Sequence[pa.RecordBatch],
+    task: int,
+    owner: StageOwner,
+    store: Store,
+    dead_letter_source: DeadLetterSource,
+) -> TaskOutput:
+    """Stage a small task's dead letters, and return its other rows in the message."""
+    with store.stage(owner=owner) as stage:
+        staging = Staging(store, stage)
+        good_batches = [without_bad_rows(target, staging, batch, dead_letter_source) for batch in batches]
+        rows = _serialize_batches(list(filter(len, good_batches)))
         topics = tuple(written_topic(topic) for topic in staging.topics.values())
-        return TaskOutput(tuple(stage.finish()), task=task, summaries=tuple(staging.summaries), topics=topics)
+        return TaskOutput(tuple(stage.finish()), task=task, rows=rows, topics=topics)
+
+
+def _stage_files(
+    target: Destination,
+    batches: Iterable[pa.RecordBatch],
+    task: int,
+    owner: StageOwner,
+    store: Store,
+    dead_letter_source: DeadLetterSource,
+) -> TaskOutput:
+    with (
+        store.stage(default_partition=task, owner=owner) as first_stage,
+        store.stage(default_partition=task, owner=owner) as second_stage,
+    ):
+        stages = TaskStages(target, store, first_stage, second_stage, message_allowance(task) // _KEY_SHARE)
+        for batch in batches:
+            for staging, rows in stages.divide(batch):
+                stage_rows(target, staging, rows, task, dead_letter_source)
+        files, summary = stages.finish()
+        topics = tuple(written_topic(topic) for topic in stages.topics.values())
+        return TaskOutput(tuple(files), task=task, summaries=(summary,), topics=topics)
 
 
 def _serialize_batches(batches: Sequence[pa.RecordBatch]) -> bytes:
@@ -121,15 +160,17 @@ def stage_messages(
         output.summaries.extend(message.summaries)
         output.topics.update({topic.name: topic for topic in message.topics})
     nonempty_messages = (message for message in messages if message.rows or message.files)
-    for has_rows, neighbours in itertools.groupby(nonempty_messages, key=lambda message: bool(message.rows)):
+    for has_rows, group in itertools.groupby(nonempty_messages, key=lambda message: bool(message.rows)):
+        neighbours = list(group)
+        output.files.extend(files_of(neighbours))
         if not has_rows:
-            output.files.extend(files_of(neighbours))
             continue
         with store.stage(owner=owner, inline_bytes=inline_bytes) as stage:
-            staging = Staging(store, stage, output.summaries)
+            staging = Staging(store, stage)
             for task, batch in _merge_batches(target, neighbours):
                 stage_rows(target, staging, batch, task, dead_letter_source)
             output.files.extend(stage.finish())
+        output.summaries.append(staging.summaries.finish())
         output.topics.update({topic.name: written_topic(topic) for topic in staging.topics.values()})
         inline_bytes = 0  # the rows of several stages might exceed a broker's request limit
 

@@ -20,6 +20,7 @@ from jjq.engine.snapshots.lookup_cost import LookupCost
 from jjq.engine.snapshots.tail_index import TailIndex, scan
 from jjq.filters.pruning import intersect, offset_ranges_of
 from jjq.format.snapshots import digest_deleted_key
+from jjq.format.spill import group_into_tables
 from jjq.model import Slice, TablePart, TableSnapshot
 from jjq.scans import latest, merging
 
@@ -144,7 +145,7 @@ class EarlierRecords:
         else:
             cost.add(snapshot.rows)
             batches = file.rows([(snapshot.start, snapshot.end)], self._user_schema, self._metadata)
-        for rows in merging.group_into_tables(batches, _SCAN_BYTES):
+        for rows in group_into_tables(batches, _SCAN_BYTES):
             if self._sequence_by is not None and pc.any(rows[DELETED]).as_py():
                 plain_keys = pa.concat_arrays([keys, keys]).take(pc.index_in(rows["_key"], keys_and_digests()))
                 matches = rows.set_column(rows.schema.names.index("_key"), "_key", plain_keys).filter(
@@ -171,7 +172,7 @@ class EarlierRecords:
             matches: list[latest.Changes] = []
             size_limit = max_bytes
             batches = next(readers)[1](unread_slices[p], *self._key_columns) if unread_slices[p] else ()
-            for rows in merging.group_into_tables(batches, _SCAN_BYTES):
+            for rows in group_into_tables(batches, _SCAN_BYTES):
                 *sequence, tail_keys, offsets = (pa.concat_arrays(column.chunks) for column in rows.columns)
                 changes = (tail_keys.cast(self._key_type), offsets, *sequence)
                 if index.size + sum(column.nbytes for column in changes) > size_limit:

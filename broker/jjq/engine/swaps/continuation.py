@@ -20,13 +20,13 @@ from jjq.base.checks import counted, short_repr
 from jjq.catalog import continuations, versions
 from jjq.catalog.removal_times import record_removal
 from jjq.catalog.rows import Driver, Statements
-from jjq.columns import compute as pc
 from jjq.config import has_bases
 from jjq.engine.swaps import overwrites
 from jjq.engine.swaps.drafts import OpenTopic, fill
 from jjq.engine.swaps.swap_state import SwapState, check_state
 from jjq.engine.write import objects, staging
 from jjq.errors import CommitConflict, Hint, InvalidArgument, TopicInUse
+from jjq.format.key_sets import KEY, KeySet
 from jjq.history.continuation import Continuation, CopiedPartition, first_of_series
 from jjq.model import SWAP, PartitionOffsets, Slice, StagedFile, TopicOffsets, TopicRow, visible_name
 from jjq.plans.losses import is_compacted
@@ -34,7 +34,6 @@ from jjq.plans.preconditions import Precondition, may_expire
 from jjq.scans.history import emptied_at
 from jjq.storage.context import Context
 from jjq.storage.contracts import CommitBatch
-from jjq.storage.stage_writer import read_staged
 
 WAIT_S = 6.0  # for consumers to pass the removed records; Kafka's clients commit every 5 s
 _POLL_S = 0.1
@@ -190,11 +189,10 @@ class Handover:
         The new rows are written after `tail`, so in a compacted topic they would hide the later value of that key.
         """
         context = self._context
-        staged_tables = (read_staged(context.sink, context.metadata(f.topic_id), ["_key"], f) for f in self._new_rows)
-        keys = pa.concat_tables(staged_tables)["_key"]
-        for batch in context.reader(old_topic.id, old_topic.name).read(tail, pa.schema([]), ("_key",), 64 << 20):
-            if len(shared_keys := keys.filter(pc.is_in(keys, batch["_key"]))):
-                raise Precondition.KEYS_UNCHANGED.conflict(self._name, key=short_repr(shared_keys[0].as_py()))
+        keys = KeySet(rows[KEY] for rows in staging.read_keys(context, self._new_rows))
+        batches = context.reader(old_topic.id, old_topic.name).read(tail, pa.schema([]), (KEY,), 4 << 20)
+        for rows in keys.select(batch.drop_null() for batch in batches):
+            raise Precondition.KEYS_UNCHANGED.conflict(self._name, key=short_repr(rows[KEY][0].as_py()))
 
     def _append_to_draft(self, tail: Sequence[Slice], files: Sequence[StagedFile] = (), inline_bytes: int = 0) -> None:
         """Appends the old topic's `tail` and then `files` to the draft, with references to their large objects."""

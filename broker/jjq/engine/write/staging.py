@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
 from typing import Any
@@ -11,10 +12,11 @@ from typing import Any
 import pyarrow as pa
 
 from jjq.access.partitioning import route_rows, to_physical_table
-from jjq.access.stage import CommitRequest, Stage
+from jjq.access.stage import STAGED_KEYS, CommitRequest, Stage
 from jjq.access.topic_state import TopicState
 from jjq.catalog.continuations import successor
 from jjq.catalog.rows import Positions, Statements, already_committed_error
+from jjq.columns.declared_key import DELETED
 from jjq.columns.evolution import merge_schemas, schema_to_text
 from jjq.columns.frames import check_arrays
 from jjq.config import TopicConfig
@@ -27,7 +29,7 @@ from jjq.plans.copies import stage_records
 from jjq.storage.bucket.cold import staged_key
 from jjq.storage.context import Context
 from jjq.storage.contracts import CommitBatch
-from jjq.storage.stage_writer import PartitionWriter, read_staged
+from jjq.storage.stage_writer import PartitionWriter, read_each_staged, read_staged
 
 INLINE_BYTES = 1 << 20  # what the engine's own stages keep in memory, where a commit accepts that
 
@@ -169,6 +171,7 @@ def commit(
     changes: Mapping[str, Change] | None = None,
     *,
     versioned: bool = True,
+    is_checked: bool = False,
 ) -> Commit:
     """Commits staged files, unless their batch is a repeat.
 
@@ -190,7 +193,7 @@ def commit(
     recorded_changes = {}
     if versioned:
         recorded_changes = {topic_id: change._replace(details=request.details) for topic_id, change in changes.items()}
-    batch = CommitBatch(staged_files, writer, run_id, also, scope, check, recorded_changes)
+    batch = CommitBatch(staged_files, writer, run_id, also, scope, check, recorded_changes, is_checked)
     try:
         positions, transaction = context.sink.commit(batch)
     except TopicDeleted as error:
@@ -255,6 +258,17 @@ def find_successors(context: Context, request: CommitRequest) -> dict[str, Topic
         if file.topic_id in successors and driver.row("is_upload_discarded", key=staged_key(file)):
             raise StagedFileMissing(f"the staged file {file.uuid} has already been committed or discarded")
     return successors
+
+
+def read_keys(context: Context, files: Sequence[StagedFile]) -> Iterator[pa.RecordBatch]:
+    """See `Backend.read_staged_keys`."""
+    for topic_id, topic_files in itertools.groupby(files, lambda file: file.topic_id):
+        is_keyed = bool(context.topic_row(topic_id).config.get("key"))
+        names = STAGED_KEYS.names if is_keyed else ["_key"]
+        for table in read_each_staged(context.sink, context.metadata(topic_id), names, list(topic_files)):
+            for rows in table.to_batches():
+                is_deleted = rows[DELETED] if is_keyed else pa.repeat(False, len(rows))
+                yield pa.record_batch([rows["_key"], is_deleted], STAGED_KEYS)
 
 
 def restage(

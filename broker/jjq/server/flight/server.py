@@ -338,6 +338,8 @@ class _Server(flight.FlightServerBase):  # type: ignore[misc]
                 schema, batches = objects.read(call, fields["object"])
             elif isinstance(fields, dict) and "table" in fields:
                 schema, batches = table_tickets.read(call, fields)
+            elif isinstance(fields, dict) and fields.keys() == {"staged_keys"}:
+                schema, batches = table_tickets.read_staged_keys(call, fields["staged_keys"])
             else:
                 schema, batches = read(call, wire.Ticket.unpack(ticket.ticket))
             return flight.GeneratorStream(schema, self._stream_batches(batches))

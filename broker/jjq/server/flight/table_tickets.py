@@ -10,6 +10,7 @@ from typing import Any
 import pyarrow as pa
 
 from jjq import wire
+from jjq.access.stage import STAGED_KEYS
 from jjq.api.topic import Topic
 from jjq.base.checks import MAX_INT, check_bool, check_int, short_repr
 from jjq.columns.schema import MAX_COLUMNS
@@ -21,8 +22,9 @@ from jjq.scans.feed_commits import MAX_PAGE
 from jjq.scans.lookups import current_rows
 from jjq.server.flight.actions import MAX_RANGES, FlightCall, action, check_list, check_strings
 from jjq.server.flight.filters import unpack_where
+from jjq.server.flight.staging import staged_files
 from jjq.server.flight.streams import MAX_TARGET_BYTES, check_columns, stream_while_permitted
-from jjq.server.operations.internals import store_failovers
+from jjq.server.operations.internals import internals, store_failovers
 
 MAX_REPLY_BYTES = 32 << 20  # of `look_up`; a ticket streams larger results
 
@@ -149,6 +151,15 @@ def read(call: FlightCall, ticket: Mapping[str, Any]) -> tuple[pa.Schema, Iterat
     schema = feed_schema(user_schema, metadata) if changes else output_schema(user_schema, metadata)
     confirmation = pa.RecordBatch.from_pylist([], schema)
     return schema, itertools.chain([confirmation], stream_while_permitted(call, topic, rows))
+
+
+def read_staged_keys(call: FlightCall, staged: Any) -> tuple[pa.Schema, Iterator[pa.RecordBatch]]:
+    """Stream the keys of a `staged_keys` ticket, whose files must belong to one topic."""
+    files = staged_files(call, staged)
+    if len({file.topic_id for file in files}) != 1:
+        raise InvalidArgument("staged_keys must list the staged files of one topic")
+    topic = call.topic("read", files[0].topic_id)
+    return STAGED_KEYS, stream_while_permitted(call, topic, internals(call.store).read_staged_keys(files))
 
 
 def _parse_scan_task(topic: Topic, fields: Any) -> TablePart:

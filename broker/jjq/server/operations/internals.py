@@ -10,6 +10,8 @@ import contextlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import IO, Any, NamedTuple, Protocol
 
+import pyarrow as pa
+
 from jjq.access.objects import HeaderPairs
 from jjq.access.topic_state import Timestamp
 from jjq.api.backend import RedactionStep
@@ -224,6 +226,7 @@ class Internals(Protocol):
         contents: Sequence[StagedFile | Slice],
         source_end_offsets: Mapping[str, int] | None = None,
     ) -> None: ...
+    def read_staged_keys(self, staged: Sequence[StagedFile]) -> Iterator[pa.RecordBatch]: ...
     def begin_serving(self) -> None: ...
 
     def warm(self) -> None:

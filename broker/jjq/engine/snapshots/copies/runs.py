@@ -19,8 +19,8 @@ import pyarrow as pa
 
 from jjq.columns import compute as pc
 from jjq.format.codec import crc32c
-from jjq.format.spill import SortedNumbers
-from jjq.scans import latest, merging
+from jjq.format.spill import SortedNumbers, group_into_tables
+from jjq.scans import latest
 from jjq.storage.disk_cache import DISK
 
 CHUNK_BYTES = 32 << 20
@@ -197,7 +197,7 @@ def run_on_disk(batches: Iterable[pa.RecordBatch], on_evicted: Callable[[str], N
     # Copy each batch first. A slice would count, and hold, all the memory that it shares.
     compact_batches = (pa.concat_batches([batch]) for batch in batches if len(batch))
     try:
-        chunks = list(map(map_chunk, merging.group_into_tables(compact_batches, CHUNK_BYTES)))
+        chunks = list(map(map_chunk, group_into_tables(compact_batches, CHUNK_BYTES)))
         index = map_file(8 * (row_count + 1), write_index)
     except BaseException:
         drop_files(files)

@@ -72,6 +72,7 @@ def test_rows_do_not_depend_on_ranges_steps_indexes_or_snapshots(reopen, monkeyp
             for module, name, small in (
                 (steps, "STEP_BYTES", 1000),
                 (steps, "EARLIER_BYTES", 700),
+                (steps, "_COSTLY_RATIO", -1),
                 (earlier_records, "_LOOKUP_ROWS", 0),
                 (earlier_records, "_SCAN_BYTES", 1),
                 (earlier_records, "_GAP_BYTES", 0),

@@ -1,6 +1,7 @@
 """The work and memory of a change feed's steps, and what can happen between them."""
 
 import itertools
+import random
 
 import pyarrow as pa
 import pytest
@@ -8,7 +9,9 @@ from pyarrow import flight
 
 import jjq
 from jjq.client import table_stream
-from jjq.engine.change_feed import steps
+from jjq.engine.change_feed import earlier_records, steps, windows
+from jjq.engine.snapshots.files import SnapshotFile
+from jjq.format import spill
 from jjq.scans import change_feed
 from jjq.scans.source import LogAccess
 from jjq.server.run import Broker
@@ -44,6 +47,76 @@ def test_interleaved_replays_read_each_record_a_few_times(store, records_read):
     for n in itertools.chain(*zip(range(30, 59), range(1, 30), strict=True)):
         assert topic.change_feed(100 * n, 100 * n + 100).read_all()["n"].to_pylist() == [n - 1, n] * 100
     assert sum(records_read) <= 4 * 6000
+
+
+@pytest.mark.sampled(6, fast=2)
+@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize(("key_type", "sequence_by"), [(int, None), (str, None), (int, "n")])
+def test_windows_give_the_rows_of_single_steps(store, monkeypatch, key_type, sequence_by, seed):
+    draw = random.Random(seed)
+    schema = {"id": key_type, "n": int, "text": str}
+    topic = store.create_topic("t", schema=schema, key="id", sequence_by=sequence_by, partitions=2, sync="none")
+
+    def push_changes(count, lowest_sequence):
+        rows = []
+        for _ in range(count):
+            key = draw.choice([0, draw.randrange(300), draw.randrange(300)])
+            text = "x" * draw.choice([0] * 50 + [5000])
+            row = {"id": key_type(key), "n": lowest_sequence + draw.randrange(4), "text": text}
+            rows.append(row | {"_deleted": draw.random() < 0.2})
+        topic.push_many(rows)
+
+    push_changes(400, 0)
+    if seed % 2:
+        with small_snapshots():
+            assert store.maintain().snapshots
+    push_changes(50, 1)
+    start = topic.resolve("latest")
+    push_changes(900, 2)
+    expected_feed = topic.change_feed(start, metadata=["_partition", "_offset"]).read_all()
+    prepared_windows = []
+    prepare = windows.Window.prepare
+    monkeypatch.setattr(windows.Window, "prepare", lambda *arguments: prepared_windows.append(1) or prepare(*arguments))
+    monkeypatch.setattr(windows, "GROUPS", 8)
+    monkeypatch.setattr(steps, "STEP_BYTES", 2000)
+    monkeypatch.setattr(steps, "EARLIER_BYTES", 9000)
+    monkeypatch.setattr(steps, "_COSTLY_RATIO", -1)
+    monkeypatch.setattr(spill, "BUFFER_BYTES", draw.choice([500, 1 << 20]))
+    monkeypatch.setattr(spill, "ROUND_BYTES", 500)
+    assert topic.change_feed(start, metadata=["_partition", "_offset"]).read_all().equals(expected_feed)
+    assert len(prepared_windows) >= 2
+
+
+@pytest.mark.parametrize("keys", [16_000, 32_000])
+def test_feed_of_a_full_update_reads_the_snapshot_three_times(store, monkeypatch, keys):
+    topic = rewritten(store, keys, 1)
+    assert store.maintain().snapshots
+    topic.push_table(pa.table({"id": range(keys), "n": [1] * keys}))
+    row_counts = []
+    read_rows = SnapshotFile.rows
+
+    def counted_rows(*arguments):
+        for rows in read_rows(*arguments):
+            row_counts.append(len(rows))
+            yield rows
+
+    monkeypatch.setattr(SnapshotFile, "rows", counted_rows)
+    monkeypatch.setattr(steps, "STEP_BYTES", 20_000)
+    monkeypatch.setattr(earlier_records, "_SMALL_STEP_BYTES", 0)
+    assert topic.change_feed(keys).read_all()["n"].to_pylist() == [0, 1] * keys
+    assert keys < sum(row_counts) <= 3 * keys
+
+
+def test_feed_continues_in_single_steps_if_a_window_cannot_spill(store, monkeypatch):
+    def fail(*_):
+        raise jjq.StoreError("the disk is full")
+
+    topic = rewritten(store, 500, 2)
+    monkeypatch.setattr(steps, "STEP_BYTES", 2000)
+    monkeypatch.setattr(steps, "_COSTLY_RATIO", -1)
+    monkeypatch.setattr(spill, "BUFFER_BYTES", 100)
+    monkeypatch.setattr(spill, "_write", fail)
+    assert topic.change_feed(500).read_all()["n"].to_pylist() == [0, 1] * 500
 
 
 def test_live_change_reads_no_record_before_the_snapshot(store, records_read):

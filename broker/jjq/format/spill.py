@@ -26,7 +26,7 @@ from jjq.system import files
 BUFFER_BYTES = 16 << 20
 ROUND_BYTES = 4 << 20  # hash tables and sorts of this size mostly stay in the processor's cache
 _BITS = 8
-_GROUPS = 1 << _BITS
+GROUPS = 1 << _BITS
 _GOLDEN_RATIO = 0x9E3779B97F4A7C15  # multiplying by it spreads regular values over the high bits
 _log = logging.getLogger("jjq.topic")
 
@@ -83,9 +83,9 @@ class Spill:
         self._buffered_batches.append(batch)
         self._buffered_bytes += batch.nbytes
         if self._buffered_bytes > BUFFER_BYTES:
-            self._flush()
+            self.flush()
 
-    def _flush(self) -> None:
+    def flush(self) -> None:
         """Appends the buffered rows to the temporary file, as one batch for each group."""
         if not self._buffered_batches:
             return
@@ -109,14 +109,18 @@ class Spill:
                     raise OSError(errno.EIO, os.strerror(errno.EIO))
             yield pa.ipc.read_record_batch(pa.py_buffer(data), self._schema)
 
+    def read_group(self, group: int) -> Iterator[pa.RecordBatch]:
+        self.flush()
+        return self._read(range(group, group + 1))
+
     def map_groups(self, convert: Callable[[pa.Table], pa.RecordBatch]) -> dict[int, pa.RecordBatch]:
         """Converts each group to one batch of the same schema, and returns those from a memory-mapped file."""
-        self._flush()
+        self.flush()
         positions = {}
         with _temporary_file() as file:
             for group in self._extents:
                 positions[group] = file.tell()
-                _write(file, convert(pa.Table.from_batches(self._read(range(group, group + 1)))).serialize())
+                _write(file, convert(pa.Table.from_batches(self.read_group(group))).serialize())
             if isinstance(file, io.BytesIO):
                 data = pa.py_buffer(file.getvalue())
             else:
@@ -134,11 +138,11 @@ class Spill:
             yield [iter(spill._buffered_batches) for spill in spills]
             return
         for spill in spills:
-            spill._flush()
+            spill.flush()
         first_group = size = 0
-        for group in range(_GROUPS):
+        for group in range(GROUPS):
             size += sum(length for spill in spills for _, length, _ in spill._extents.get(group, ()))
-            if size >= ROUND_BYTES or group == _GROUPS - 1:
+            if size >= ROUND_BYTES or group == GROUPS - 1:
                 yield [spill._read(range(first_group, group + 1)) for spill in spills]
                 first_group = group + 1
                 size = 0
@@ -149,7 +153,7 @@ class SortedNumbers:
 
     def __init__(self, low: int, high: int, kind: pa.DataType) -> None:
         start = pa.scalar(low, kind)
-        width = pa.scalar(-((low - high) // _GROUPS), kind)
+        width = pa.scalar(-((low - high) // GROUPS), kind)
         self._spill = Spill(lambda rows: pc.divide(pc.subtract(rows[0], start), width))
 
     def add(self, numbers: pa.Array) -> None:

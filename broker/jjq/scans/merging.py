@@ -146,7 +146,7 @@ def merge_snapshot_and_tail(
         _spill_winners(
             unread_changes
             if file is None
-            else _snapshot_then_tail(topic, file, rival_ranges, unread_changes, survivors),
+            else snapshot_then_tail(topic, file, rival_ranges, unread_changes, survivors),
             survivors,
         )
         for offsets in keyless_to_include():
@@ -182,22 +182,23 @@ def _spill_winners(changes: Iterable[latest.Changes], survivors: SortedNumbers) 
         survivors.add(latest.find_winners(tuple(batch.columns) for batch in batches)[1])
 
 
-def _snapshot_then_tail(
+def snapshot_then_tail(
     topic: TopicState,
     file: SnapshotRows,
     offset_ranges: Sequence[tuple[int, int]],
     tail: Iterator[latest.Changes],
-    survivors: SortedNumbers,
+    survivors: SortedNumbers | None,
 ) -> Iterator[latest.Changes]:
     """Yields a snapshot's rows in the form of changes, and then the tail's changes.
 
-    Snapshot rows without a key cannot be replaced, so their offsets go directly to `survivors`.
+    Snapshot rows without a key cannot be replaced, so their offsets go directly to any `survivors`.
     """
     if (sequence_by := topic.config.sequence_by) is None:
         column = integer_key(topic)
         user_schema, metadata = ([], ("_key", "_offset")) if column is None else ([column], ("_offset",))
         for rows in file.rows(offset_ranges, pa.schema(user_schema), metadata):
-            survivors.add(rows["_offset"].filter(rows[0].is_null()))
+            if survivors is not None:
+                survivors.add(rows["_offset"].filter(rows[0].is_null()))
             keys, offsets = rows.drop_null().columns
             if len(keys):
                 yield keys.cast(pa.large_binary() if column is None else pa.int64()), offsets

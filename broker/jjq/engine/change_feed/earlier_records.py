@@ -51,6 +51,7 @@ class EarlierRecords:
         )
         # This keeps the index of the partition being read, in case the process has no room for it.
         self._current_index: dict[int, TailIndex] = {}
+        self.scanned_rows = 0  # by the lookups so far, which later lookups would scan again
 
     def find(self, parts: Sequence[TablePart], records: Mapping[int, pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         """Yields the earlier records that have the same keys as `records`, which holds one batch for each partition.
@@ -109,6 +110,7 @@ class EarlierRecords:
             for log_slice in _slices_around(latest.numbers_of(numbers), tails[p])
         ]
         cost.add_slices(slices)
+        self.scanned_rows += cost.rows
         for partition_slices, read in latest.by_partition(
             slices, self._locator.read, self._user_schema, self._metadata
         ):
@@ -132,10 +134,7 @@ class EarlierRecords:
         snapshot = file.snapshot
         keys = key_rows[self.key_column].unique()
 
-        @functools.cache
-        def keys_and_digests() -> pa.Array:
-            return pa.concat_arrays([keys, pa.array(map(digest_deleted_key, keys.to_pylist()), keys.type)])
-
+        keys_and_digests = functools.cache(lambda: with_digests(keys))
         should_use_index = len(keys) * _LOOKUP_ROWS < snapshot.rows and (
             snapshot.key is None or snapshot.length > _AHEAD_BYTES
         )
@@ -147,10 +146,7 @@ class EarlierRecords:
             batches = file.rows([(snapshot.start, snapshot.end)], self._user_schema, self._metadata)
         for rows in group_into_tables(batches, _SCAN_BYTES):
             if self._sequence_by is not None and pc.any(rows[DELETED]).as_py():
-                plain_keys = pa.concat_arrays([keys, keys]).take(pc.index_in(rows["_key"], keys_and_digests()))
-                matches = rows.set_column(rows.schema.names.index("_key"), "_key", plain_keys).filter(
-                    plain_keys.is_valid()
-                )
+                matches = with_plain_keys(rows, keys_and_digests())
             else:
                 matches = rows.filter(pc.is_in(rows[self.key_column], keys))
             yield from matches.to_batches()
@@ -179,6 +175,7 @@ class EarlierRecords:
                     # An index must have no gaps, so it takes no later chunk either.
                     matches = _merge_winners([*matches, scan(changes, keys)])
                     size_limit = 0
+                    self.scanned_rows += len(rows) if max_bytes else 0  # the next lookup starts an index
                 else:
                     index = index.with_changes(latest.deduplicate_changes([changes]), offsets[-1].as_py() + 1, ratio=2)
             self._indexes.keep((self._topic.id, p), index, initial_index)
@@ -203,6 +200,18 @@ class EarlierRecords:
         if (index := self._indexes.find_nearest(name, basis, tail[-1].end)) is not None:
             return index, self._indexes.max_index_bytes(name)
         return TailIndex(basis, tail[0].start), 0
+
+
+def with_digests(keys: pa.Array) -> pa.Array:
+    """Returns the keys, followed by the digests under which a snapshot stores their deletes."""
+    return pa.concat_arrays([keys, pa.array(map(digest_deleted_key, keys.to_pylist()), keys.type)])
+
+
+def with_plain_keys(rows: pa.Table, keys_and_digests: pa.Array) -> pa.Table:
+    """Returns the rows that have one of the values from `with_digests`, with each digest replaced by its key."""
+    keys = keys_and_digests[: len(keys_and_digests) // 2]
+    plain_keys = pa.concat_arrays([keys, keys]).take(pc.index_in(rows["_key"], keys_and_digests))
+    return rows.set_column(rows.schema.names.index("_key"), "_key", plain_keys).filter(plain_keys.is_valid())
 
 
 def _merge_winners(matches: Sequence[latest.Changes]) -> list[latest.Changes]:

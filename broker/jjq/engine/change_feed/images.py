@@ -14,6 +14,17 @@ from jjq.scans.change_feed import CHANGE_TYPE, INSERT
 _PREIMAGE = "update_preimage"
 
 
+def running_winners(slots: pa.Array, sequence: pa.Array, order: pa.Array) -> pa.Array:
+    """Returns, for each record in `order`, whether no earlier one of its key has a higher sequence value.
+
+    `slots` numbers the records' keys, and `order` is a stable sort by those.
+    """
+    # Every score of a key exceeds the scores of the keys before it, so one running maximum serves all keys.
+    ranks = pc.rank(sequence, tiebreaker="dense").cast(pa.int64())
+    scores = pc.add(pc.multiply(slots, len(slots)), ranks).take(order)
+    return pc.equal(scores, pc.cumulative_max(scores))
+
+
 def build_images(
     rows: pa.RecordBatch, first_change: int, key_column: str, sequence_by: str | None, schema: pa.Schema
 ) -> pa.RecordBatch:
@@ -24,11 +35,7 @@ def build_images(
     slots = rows[key_column].dictionary_encode().indices.cast(pa.int64())
     order = pc.array_sort_indices(slots).cast(pa.int64())  # stable, so each key's records stay in order
     if sequence_by is not None:
-        # Drop each record whose sequence value is below an earlier one of its key. Every score of a key exceeds the
-        # scores of the keys before it, so one running maximum serves all keys.
-        ranks = pc.rank(rows[sequence_by], tiebreaker="dense").cast(pa.int64())
-        scores = pc.add(pc.multiply(slots, len(rows)), ranks).take(order)
-        order = order.filter(pc.equal(scores, pc.cumulative_max(scores)))
+        order = order.filter(running_winners(slots, rows[sequence_by], order))
     previous_rows = pa.concat_arrays([pa.nulls(1, pa.int64()), order[:-1]])
     is_change = pc.greater_equal(order, first_change)
     is_row = pc.invert(rows[DELETED])

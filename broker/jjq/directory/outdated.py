@@ -90,7 +90,11 @@ def _find_newer_file(
     unknown_names = sorted(
         name for name in names if name.partition(".")[0] not in live_ids and f"{key}/{name}" not in garbage
     )
-    paths = (root / key / name for name in unknown_names if layout.is_segment_file(name))
+    # The JSON file beside a sealed file decides for both.
+    json_ids = {name.removesuffix(layout.JSON) for name in unknown_names if name.endswith(layout.JSON)}
+    unknown_names = [name for name in unknown_names if name.removesuffix(layout.SEALED) not in json_ids]
+    directory = root / key
+    paths = (directory / name for name in unknown_names if layout.is_segment_file(name))
     return next((path for path in paths if is_newer(root, catalog, path, committed_end_offsets)), None)
 
 
@@ -141,10 +145,9 @@ def is_newer(root: Path, catalog: Catalog, path: Path, end_offsets: Callable[[],
 
     `end_offsets` returns the end offset of each file in the manifests.
     """
-    key = str(path.relative_to(root))
     end = 0
     replaces = None
-    if catalog.is_garbage(key):
+    if path.suffix != layout.JSON and catalog.is_garbage(str(path.relative_to(root))):
         return False
     if path.suffix == layout.STREAM:
         index = read_index(path.with_suffix(layout.INDEX))
@@ -165,6 +168,7 @@ def is_newer(root: Path, catalog: Catalog, path: Path, end_offsets: Callable[[],
     # A copy of the active file does not count, because an interrupted repair or recovery leaves one.
     if end <= row.end_offset or replaces == [row.active] or end <= read_end_offset(root, catalog, row):
         return False
+    key = str(path.relative_to(root))
     return not in_use(catalog, key) and not catalog.is_garbage(key) and path.exists()
 
 

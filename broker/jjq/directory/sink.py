@@ -11,11 +11,12 @@ import logging
 import uuid
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from functools import partial
+from functools import lru_cache, partial
 from pathlib import Path
 
 import pyarrow as pa
 
+from jjq.base.background import map_concurrently
 from jjq.base.clock import now_us
 from jjq.catalog.base import Catalog
 from jjq.catalog.rows import PartitionRow, Positions, Statements, already_committed_error, staged_segment
@@ -38,7 +39,14 @@ from jjq.storage.upkeep import Rewrite
 from jjq.system import files
 from jjq.system.syncs import Directory, sync_all
 
+_MARKERS_PER_THREAD = 200
 _log = logging.getLogger("jjq.topic")
+
+
+@lru_cache(1024)
+def _partition_directory(root: Path, topic_id: str, partition: int) -> Path:
+    """Cached, because a large commit asks for it several times for each file."""
+    return root / layout.partition_key(topic_id, partition)
 
 
 class DirectorySink:
@@ -57,7 +65,7 @@ class DirectorySink:
         self._versions = CommitVersions(root, catalog, logs, boot_id)
 
     def location(self, topic_id: str, partition: int) -> Path:
-        return self._root / layout.partition_key(topic_id, partition)
+        return _partition_directory(self._root, topic_id, partition)
 
     def _path(self, file: StagedFile) -> Path:
         return sealed_path(self.location(file.topic_id, file.partition), file.uuid)
@@ -226,10 +234,24 @@ class DirectorySink:
             if committed_positions is not None:
                 return CommitResult(committed_positions, None)
             self._save_topics(changes.topics)
-        for file in batch.staged:  # after a crash, maintenance removes the markers
-            with contextlib.suppress(OSError):
-                files.unlink(self._path(file).with_suffix(layout.JSON))
+        self._remove_markers(batch.staged)
         return CommitResult(positions, transaction)
+
+    def _remove_markers(self, staged: Sequence[StagedFile]) -> None:
+        """Removes the markers of committed files. After a crash, maintenance does that.
+
+        The markers of a long job have reached the disk, so each removal must free a block. Those waits overlap.
+        """
+
+        def remove(start: int) -> None:
+            for file in staged[start : start + _MARKERS_PER_THREAD]:
+                with contextlib.suppress(OSError):
+                    files.unlink(self.location(file.topic_id, file.partition) / f"{file.uuid}{layout.JSON}")
+
+        if len(staged) <= _MARKERS_PER_THREAD:
+            remove(0)
+        else:
+            list(map_concurrently(remove, range(0, len(staged), _MARKERS_PER_THREAD)))
 
     def _lock(self, locks: LockedPartitions, partitions: Iterable[tuple[str, int]], changes: SchemaChanges) -> None:
         """Locks the written partitions, and all partitions of the topics whose schemas change, in ascending order.

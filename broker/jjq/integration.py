@@ -91,6 +91,7 @@ from jjq.plans.provenance import Provenance
 from jjq.plans.rebasing import rebase
 from jjq.plans.summaries import RowSummary, SummaryCollector
 from jjq.plans.target import DATABASE_BYTES, StageOwner
+from jjq.plans.work import run_payload, using_cluster
 from jjq.plans.write_details import count_changes, with_details
 from jjq.scans.as_of import end_offsets_as_of
 from jjq.scans.backdated import OffsetInterval, count_older_rows, offset_ranges_by_time
@@ -312,6 +313,7 @@ __all__ = [
     "retry_for_new_bases",
     "rewound_writers",
     "round_up_to_version",
+    "run_payload",
     "run_with_call",
     "select_field_paths",
     "short_repr",
@@ -330,6 +332,7 @@ __all__ = [
     "topics_in",
     "translate",
     "unselected_topics_in",
+    "using_cluster",
     "version_of",
     "versions_after",
     "visible_name",

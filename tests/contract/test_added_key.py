@@ -8,7 +8,7 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.plans import added_key
+from jjq.plans import segment_reuse
 
 STOCK = pa.table({"id": [1, 2, 71], "units": [5, 6, 7]})
 
@@ -110,13 +110,13 @@ def test_consumer_blocks_the_key_and_keeps_its_position(store, consumer):
 def test_write_during_the_copy_is_a_conflict_and_stays(store, monkeypatch):
     topic = store.create_topic("t", schema=STOCK.schema)
     topic.push_table(STOCK)
-    stage_records = added_key.stage_records
+    stage_records = segment_reuse.stage_records
 
     def push_and_stage(*arguments):
         topic.push({"id": 71, "units": 8})
         stage_records(*arguments)
 
-    monkeypatch.setattr(added_key, "stage_records", push_and_stage)
+    monkeypatch.setattr(segment_reuse, "stage_records", push_and_stage)
     with pytest.raises(jjq.CommitConflict):
         store.alter_topic("t", key="id")
     assert store.topic("t").read().read_all()["units"].to_pylist() == [5, 6, 7, 8]

@@ -11,7 +11,7 @@ from jjq.client import staging as client_staging
 from jjq.engine import conditions
 from jjq.format import spill
 from jjq.integration import ChangeRows, SummaryCollector
-from jjq.plans import inserts, restoring, summaries, written_keys
+from jjq.plans import inserts, key_advice, restoring, summaries, written_keys
 
 SCHEMA = pa.schema({"id": pa.string(), "day": pa.int64(), "total": pa.int64()})
 
@@ -157,3 +157,23 @@ def test_keys_are_read_only_from_a_file_that_matches_its_description(store):
     assert keys.to_pydict() == {"_key": [b"key0", b"key1", b"key2"], "_deleted": [False] * 3}
     with pytest.raises(jjq.StagedFileMissing):
         list(store.backend.read_staged_keys([replace(file, meta_crc=file.meta_crc ^ 1)]))
+
+
+@pytest.mark.parametrize("write", ["commit", "overwrite", "added key"])
+def test_too_many_keys_in_a_partition_warn_once(store, monkeypatch, caplog, write):
+    def load(name, partitions):
+        store.create_topic(name, schema=SCHEMA, partitions=partitions, key=None if write == "added key" else "id")
+        for _ in range(1 if write == "added key" else 2):
+            if write == "overwrite":
+                store.overwrite_topic(name, rows)
+            else:
+                with store.stage() as staging:
+                    staging.write(name, rows)
+                    store.commit(staging.finish())
+        store.alter_topic(name, key="id")
+        return [record.args for record in caplog.records if record.levelname == "WARNING"]
+
+    monkeypatch.setattr(key_advice, "_PARTITION_KEYS", 100)
+    rows = to_table(numbered_rows(range(120)))
+    assert load("t", 1) == [("120", "t", "id", 3)]
+    assert len(load("advised", 3)) == 1

@@ -20,10 +20,12 @@ from jjq.errors import CommitConflict, Hint, InvalidArgument, TopicInUse
 from jjq.format.key_sets import find_repeated_key
 from jjq.history.versions import Change, WriteDetails
 from jjq.model import StagedFile
-from jjq.plans.copies import RecordScan, stage_records
+from jjq.plans.copies import RecordScan
 from jjq.plans.plan import Swap
 from jjq.plans.repeating import current_topic_and_point, removal_as_conflict, replacement_as_conflict
+from jjq.plans.segment_reuse import SegmentRewrite, divide_rewrite
 from jjq.plans.target import WriteStore
+from jjq.plans.work import Work, run_all
 from jjq.plans.write_details import with_details
 
 ADD_KEY = "add key"  # the command of the version
@@ -85,11 +87,14 @@ def _replace_with_keyed_copy(
     with plan.aborting(store, files), replacement_as_conflict(name), removal_as_conflict(store, point):
         draft = store.topic(plan.draft)
         records = RecordScan.at_point(topic, point)
-        key_check = _KeyCheck(records, draft)
-        key_check.run()
-        stage_records(store.stage, draft, records.read_for_copy(), files)
+        copies = [SegmentRewrite(draft, [records._replace(tasks=tasks)]) for tasks in divide_rewrite(records.plan())]
+        parts: list[Work[Any]] = [_KeyCheck(records, draft), *copies]
+        results = run_all(store, parts)
+        has_other_record_keys = next(results)
+        for rewritten in results:
+            files += rewritten.files[0]
         replace(plan, change=Change("overwrite")).commit(with_details(store, WriteDetails(ADD_KEY, 0, 0, 0)), files)
-    if key_check.has_other_record_keys:
+    if has_other_record_keys:
         _log.warning("the new key of topic %r has replaced its records' own keys; `jjq topic revert` undoes that", name)
     if draft.config.retention_us is not None:
         _log.warning("the records of topic %r were copied, so their retention starts again", name)
@@ -105,14 +110,16 @@ class _KeyCheck:
         draft_schema = draft.select(None)
         self._key_schema = pa.schema([draft_schema.field(name) for name in (*self._key, DELETED)])
         self._key_format = KeyFormat(self._key_schema, self._key)
-        self.has_other_record_keys = False
+        self._has_other_record_keys = False
 
-    def run(self) -> None:
+    def __call__(self, _: WriteStore) -> bool:
+        """Check all keys. Return whether some records have a record key of their own that differs."""
         if (key := find_repeated_key(self._read_keys())) is not None:
             raise self._refusal(
                 f"several of its rows have {self._describe_key(key)}",
                 "choose columns that identify a row, or remove the repeated rows if they are mistakes",
             )
+        return self._has_other_record_keys
 
     def _read_keys(self) -> Iterator[pa.Array]:
         """Yield the encoded keys. Raises InvalidArgument for a null key, or for a row that would be a delete."""
@@ -126,7 +133,7 @@ class _KeyCheck:
             for name in self._key:
                 self._check_not_null(batch, name)
             keys = self._key_format.keys_of_columns([batch[name] for name in self._key])
-            self.has_other_record_keys |= pc.not_equal(batch["_key"], keys).true_count > 0
+            self._has_other_record_keys |= pc.not_equal(batch["_key"], keys).true_count > 0
             yield keys
 
     def _check_not_null(self, batch: pa.RecordBatch, name: str) -> None:

@@ -50,8 +50,10 @@ class RecordScan(NamedTuple):
         """Return a scan of the table's rows at a read point."""
         return cls(topic, point._end_positions(), bool(topic.key), progress)
 
-    def plan(self, where: Filter | None = None) -> list[Divided]:
+    def plan(self, where: Filter | None = None) -> Sequence[Divided]:
         """Return a task for each partition that has records, with at most one slice for each segment."""
+        if self.tasks is not None:
+            return self.tasks
         tasks = plan_pieces(self._build_scan(()), LogAccess(self.topic, False), where, math.inf)
         return [task for task in tasks if task.pieces]
 
@@ -73,7 +75,7 @@ class RecordScan(NamedTuple):
         """Read at least these columns and metadata columns. `where` only skips the files that have no match."""
         scan = self._build_scan(names)
         log = LogAccess(self.topic, self.skips_loss)
-        tasks = self.plan(where) if self.tasks is None else self.tasks
+        tasks = self.plan(where)
         rows_read = 0
         total_rows = sum(task.rows_in(log_slice) for task in tasks for log_slice in task.pieces)
         for batch in read_parts(log, [task.only(task.pieces) for task in tasks], *scan.selection(), SEALED_BATCH_BYTES):

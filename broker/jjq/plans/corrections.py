@@ -22,6 +22,7 @@ from jjq.format.projection import output_schema
 from jjq.history.versions import Change
 from jjq.model import StagedFile, Where
 from jjq.plans.blanks import warn_of_lost_nan
+from jjq.plans.changed_slices import has_match
 from jjq.plans.copies import RecordScan, filter_of
 from jjq.plans.losses import check_losses
 from jjq.plans.moved_offsets import check_offsets_unmoved
@@ -90,7 +91,7 @@ class Correction:
 
     def _delete(self, where: Filter, progress: Progress, batch: WriterBatch | None) -> int:
         """Make one attempt to delete the matching rows, and return their number."""
-        if not self.topic.key and not self._record_scan().has_match(where):
+        if not self.topic.key and not has_match(self.store, self._record_scan(), where):
             if batch is not None:
                 Append().commit(self.store, [], batch)
             return 0

@@ -7,8 +7,9 @@ is never swapped in. The commit reads each of its partitions beside the topic's,
 from __future__ import annotations
 
 import functools
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 import pyarrow as pa
 
@@ -24,8 +25,9 @@ from jjq.format.projection import output_schema
 from jjq.history.continuation import CORRECT
 from jjq.history.versions import Change
 from jjq.model import Commit, StagedFile, is_hidden
+from jjq.plans.changed_slices import ChangedOffsets, count_by_slice, slice_ends
 from jjq.plans.copies import RecordScan, split_by_partition
-from jjq.plans.key_advice import RewriteCost, warn_if_merges_need_key
+from jjq.plans.key_advice import warn_if_merges_need_key
 from jjq.plans.losses import is_compacted
 from jjq.plans.moved_offsets import check_selected_unmoved
 from jjq.plans.overlaps import as_overwrite
@@ -35,9 +37,11 @@ from jjq.plans.plan import ALL_ROWS, Append, Swap, WritePlan, WriterBatch, corre
 from jjq.plans.preconditions import Precondition
 from jjq.plans.provenance import Provenance
 from jjq.plans.repeating import replacement_as_conflict
-from jjq.plans.segment_reuse import ChangedOffsets, copy_records
+from jjq.plans.segment_reuse import Rewritten, copy_records
 from jjq.plans.summaries import RowSummary
+from jjq.plans.tally import ChangeTally, PartitionChanges
 from jjq.plans.target import WriteStore, topic_at
+from jjq.scans.dividing import Divided
 from jjq.scans.latest import partition_runs
 
 # These are the first columns of a scratch topic. The others are numbered.
@@ -133,7 +137,6 @@ class EditRecords(WritePlan):
         self, store: WriteStore, topic: Topic, files: Sequence[StagedFile], batch: WriterBatch | None, edit_count: int
     ) -> Commit:
         """Copy the topic to a draft with the edits applied, add the new rows, and swap the draft in."""
-        cost = RewriteCost(edit_count)
 
         @functools.cache
         def commit_edits() -> list[int]:
@@ -142,68 +145,94 @@ class EditRecords(WritePlan):
                 store.commit([file for file in files if is_hidden(file.topic)]).positions[str(self.scratch_topic)]
             )
 
-        def copy_and_swap(plan: Swap) -> Commit:
+        def copy_and_swap(plan: Swap) -> tuple[Commit, Rewritten]:
             with Append().aborting(store, copies := list[StagedFile]()):
                 topic.refresh()  # the swap notices later changes
                 check_may_overwrite(topic, self.read_at, Provenance("itself"))
                 if topic.schema_version != self.schema_version:
                     raise Precondition.SAME_DEFINITION.conflict(topic.name)
-                self._copy_to_draft(store, plan, RecordScan.at_point(topic, self.read_at), commit_edits(), copies, cost)
-                return plan.commit(store, [*copies, *(file for file in files if not is_hidden(file.topic))], batch)
+                records = RecordScan.at_point(topic, self.read_at)
+                rewritten = self._copy_to_draft(store, plan, records, commit_edits(), copies)
+                new_files = [file for file in files if not is_hidden(file.topic)]
+                return plan.commit(store, [*copies, *new_files], batch), rewritten
 
         first_plan = Swap.begin(store, topic.name, correction_mode(store), self.read_at)
         with first_plan.aborting(store):
-            commit = replace(first_plan, change=Change(self.operation, edit_count)).repeating(store, copy_and_swap)
+            labelled_plan = replace(first_plan, change=Change(self.operation, edit_count))
+            commit, rewritten = labelled_plan.repeating(store, copy_and_swap)
         if self.key_statement is not None and not commit.duplicate:
-            warn_if_merges_need_key(store, self.read_at.topic, cost, self.key_statement)
+            warn_if_merges_need_key(store, self.read_at.topic, edit_count, rewritten, self.key_statement)
         return commit
 
     def _copy_to_draft(
-        self,
-        store: WriteStore,
-        plan: Swap,
-        records: RecordScan,
-        partitions: list[int],
-        copies: list[StagedFile],
-        cost: RewriteCost,
-    ) -> None:
+        self, store: WriteStore, plan: Swap, records: RecordScan, partitions: list[int], copies: list[StagedFile]
+    ) -> Rewritten:
         """Copy `records` to the plan's draft, applying the scratch topic's edits of `partitions`.
 
-        Files that still need a commit are added to `copies`, and the rewritten rows are added to `cost`.
+        Files that still need a commit are added to `copies`.
         """
-        topic = records.topic
         scratch = store.topic(str(self.scratch_topic))
         tally = plan.tally(store)
-        pending_edits: dict[int | None, _PendingEdits] = {
-            partition: _PendingEdits(scratch, partition) for partition in partitions
-        }
-
-        def changed_offsets() -> Iterator[ChangedOffsets]:
-            with scratch.read(columns=[_OFFSET, _IS_DELETE], metadata=["_partition"], partitions=partitions) as batches:
-                for partition, rows in (run for batch in filter(len, batches) for run in partition_runs(batch)):
-                    tally.record_changes(partition, rows[_OFFSET], rows[_OFFSET].filter(rows[_IS_DELETE]))
-                    yield partition, rows[_OFFSET]
-
-        def rewrite(old_records: RecordScan) -> Iterator[pa.RecordBatch]:
-            for batch in self._read_edited_records(pending_edits, old_records):
-                cost.add(batch)
-                yield batch
-
-        if is_compacted(topic):
+        if is_compacted(records.topic):
             _check_deletes(records, scratch)
-        send_tally = functools.partial(tally.send, records)
-        copy_records(store, plan.draft, records, copies, changed_offsets(), rewrite, before_fill=send_tally)
-        has_edits_of_missing_records = any(edits.peek() for edits in pending_edits.values())
-        if has_edits_of_missing_records:
-            raise Precondition.NOT_TRIMMED.conflict(topic.name)
+        records = records._replace(tasks=records.plan())
+        ends = slice_ends(records.plan())
 
-    def _read_edited_records(
-        self, pending_edits: Mapping[int | None, _PendingEdits], old_records: RecordScan
-    ) -> Iterator[pa.RecordBatch]:
+        def existing_offsets() -> Iterator[ChangedOffsets]:
+            for partition, offsets in _edited_offsets(scratch, partitions, tally):
+                if partition not in ends or offsets[-1].as_py() >= ends[partition][-1]:
+                    raise Precondition.NOT_TRIMMED.conflict(records.topic.name)
+                yield partition, offsets
+
+        edit_counts = count_by_slice(ends, existing_offsets())
+        next_edits = Counter[int]()
+
+        def rewrite_for(tasks: Sequence[Divided]) -> _EditedRecords:
+            edit_ranges = {}
+            for partition, part_ends in slice_ends(tasks).items():
+                if count := sum(edit_counts[partition, end] for end in part_ends):
+                    edit_ranges[partition] = range(next_edits[partition], next_edits[partition] + count)
+                    next_edits[partition] += count
+            return _EditedRecords(self.read_at.topic, self.columns, scratch, edit_ranges)
+
+        send_tally = functools.partial(tally.send, records)
+        return copy_records(store, plan.draft, records, copies, edit_counts, rewrite_for, before_fill=send_tally)
+
+
+def _edited_offsets(scratch: Topic, partitions: list[int], tally: ChangeTally) -> Iterator[ChangedOffsets]:
+    """Yield the offsets of the edited records, and tally them. Raises InvalidArgument unless they strictly increase."""
+    last_offsets: dict[int, pa.Array] = {}
+    with scratch.read(columns=[_OFFSET, _IS_DELETE], metadata=["_partition"], partitions=partitions) as batches:
+        for partition, rows in (run for batch in filter(len, batches) for run in partition_runs(batch)):
+            offsets = pa.concat_arrays([last_offsets.get(partition, pa.array([-1])), rows[_OFFSET]])
+            if pc.less(offsets[:-1], offsets[1:]).false_count:
+                raise InvalidArgument(
+                    f"the statement changes a record of partition {partition} twice or out of order, so nothing "
+                    "was written; let each row match only once"
+                )
+            last_offsets[partition] = pa.array([offsets[-1].as_py()])
+            tally.record(partition, PartitionChanges.of(rows[_OFFSET], rows[_OFFSET].filter(rows[_IS_DELETE])))
+            yield partition, rows[_OFFSET]
+
+
+@dataclass
+class _EditedRecords:
+    """Applies some of a scratch topic's edits to the scans of one `SegmentRewrite`."""
+
+    topic_name: str
+    columns: pa.Schema
+    scratch: Topic
+    edit_ranges: Mapping[int, range]  # offsets in the scratch topic, by partition
+    _pending_edits: dict[int | None, _PendingEdits] = field(default_factory=dict)
+
+    def __call__(self, old_records: RecordScan) -> Iterator[pa.RecordBatch]:
         """Yield the records with their updates applied, and without the deleted records.
 
         Only one batch of records and one batch of edits are in memory at a time.
         """
+        pending_edits = self._pending_edits = self._pending_edits or {
+            partition: _PendingEdits(self.scratch, partition, span) for partition, span in self.edit_ranges.items()
+        }
         for batch in old_records.read_for_copy(["_offset"]):
             for partition, records in split_by_partition(batch):
                 rows = records
@@ -217,12 +246,15 @@ class EditRecords(WritePlan):
                     rows = rows[count:]
                 if len(rows):
                     yield rows
+        for partition, ends in slice_ends(old_records.plan()).items():
+            if partition in pending_edits and pending_edits[partition].take(pa.scalar(ends[-1] - 1)):
+                raise Precondition.NOT_TRIMMED.conflict(self.topic_name)  # compaction has removed an edited record
 
     def _apply_edits(self, records: pa.RecordBatch, edits: pa.RecordBatch) -> LabelledBatch:
         """Return the records with their updated values, and a label for each that says whether it is deleted."""
         edit_indices = pc.index_in(records["_offset"], edits[_OFFSET])
         if len(edit_indices) - edit_indices.null_count < len(edits):  # compaction has removed an edited record
-            raise Precondition.NOT_TRIMMED.conflict(self.read_at.topic)
+            raise Precondition.NOT_TRIMMED.conflict(self.topic_name)
         is_delete = edits[_IS_DELETE].take(edit_indices)
         if is_delete.false_count:
             # Each column below is the old values followed by the edits' values. Updated records select the latter.
@@ -231,14 +263,14 @@ class EditRecords(WritePlan):
             )
             for name, values in zip(self.columns.names, edits.columns[2:], strict=True):
                 index = records.schema.get_field_index(name)
-                field = records.schema.field(index)
-                column = pa.concat_arrays([records[name], convert_to_version(values, field)]).take(value_indices)
+                old_field = records.schema.field(index)
+                column = pa.concat_arrays([records[name], convert_to_version(values, old_field)]).take(value_indices)
                 if name in _IMMUTABLE_COLUMNS and not column.equals(records[name]):
                     raise InvalidArgument(
-                        f"an update cannot change the {name[1:]} of a record of topic {self.read_at.topic!r}, so nothing "
+                        f"an update cannot change the {name[1:]} of a record of topic {self.topic_name!r}, so nothing "
                         "was written; delete the record and insert another"
                     )
-                records = records.set_column(index, field, column)
+                records = records.set_column(index, old_field, column)
         return records, pc.if_else(is_delete.fill_null(False), REMOVE_RECORD, KEEP_RECORD)
 
 
@@ -269,32 +301,18 @@ def _check_deletes(records: RecordScan, scratch: Topic) -> None:
 class _PendingEdits:
     """The edits of one partition that the copy has not reached."""
 
-    def __init__(self, scratch: Topic, partition: int) -> None:
-        self._batches = self._read_edits(scratch, partition)
+    def __init__(self, scratch: Topic, partition: int, span: range) -> None:
+        self._batches = self._read_edits(scratch, partition, span)
         self._buffered_batch: pa.RecordBatch | None = None
 
     @staticmethod
-    def _read_edits(scratch: Topic, partition: int) -> Iterator[pa.RecordBatch]:
-        """Yield a partition's edits. Raises InvalidArgument unless their offsets strictly increase."""
-        last_offset = pa.array([-1])
-        with scratch.read(partitions=[partition]) as batches:
-            for batch in filter(len, batches):
-                offsets = pa.concat_arrays([last_offset, batch[_OFFSET]])
-                if pc.less(offsets[:-1], offsets[1:]).false_count:
-                    raise InvalidArgument(
-                        f"the statement changes a record of partition {partition} twice or out of order, so nothing "
-                        "was written; let each row match only once"
-                    )
-                last_offset = offsets[-1:]
-                yield batch
-
-    def peek(self) -> pa.RecordBatch | None:
-        self._buffered_batch = self._buffered_batch or next(self._batches, None)
-        return self._buffered_batch
+    def _read_edits(scratch: Topic, partition: int, span: range) -> Iterator[pa.RecordBatch]:
+        with scratch.read({partition: span.start}, {partition: span.stop}, partitions=[partition]) as batches:
+            yield from filter(len, batches)
 
     def take(self, last_offset: pa.Scalar) -> pa.RecordBatch | None:
         """Remove the next edits up to an offset, but at most one batch."""
-        if (batch := self.peek()) is None:
+        if (batch := self._buffered_batch or next(self._batches, None)) is None:
             return None
         count = pc.less_equal(batch[_OFFSET], last_offset).true_count
         self._buffered_batch = batch[count:] or next(self._batches, None)  # the last edit of a partition ends its read

@@ -19,14 +19,14 @@ from jjq.errors import InvalidArgument
 from jjq.filters.pruning import Filter
 from jjq.history.swap_record import BackdatedRange
 from jjq.model import StagedFile, visible_name
+from jjq.plans.changed_slices import ChangedOffsets, count_by_slice, find_matches, offsets_by_partition, slice_ends
 from jjq.plans.copies import RecordScan, match_mask, split_by_partition, stage_records
 from jjq.plans.losses import is_compacted, missing_record_keys
-from jjq.plans.segment_reuse import ChangedOffsets, copy_records
-from jjq.plans.tally import ChangeTally
+from jjq.plans.segment_reuse import copy_records
+from jjq.plans.tally import ChangeTally, PartitionChanges
 from jjq.plans.target import WriteStore
 from jjq.plans.vacated_offsets import EarlyRows, choose_offsets, find_early_rows, find_removed
 from jjq.reports import no_progress
-from jjq.scans.latest import partition_runs
 
 KEEP_RECORD, REMOVE_RECORD, _ADD_RECORD = range(3)  # what a correction does with a record
 LabelledBatch = tuple[pa.RecordBatch, pa.Array]  # records, and one of those values for each
@@ -60,7 +60,6 @@ def copy_remaining(
     """
     topic = records.topic
     quiet_records = records._replace(progress=no_progress)
-    removed_count = 0
     pending_rows = _partition_and_sort(topic, dated_batches)
     appended_rows: dict[int | None, pa.Table] = {}
     if tally.keeps_offsets:
@@ -75,32 +74,11 @@ def copy_remaining(
         is_in_order = True
         insertions = _insertion_points(quiet_records, pending_rows, tally)
 
-    def removed_offsets() -> Iterator[ChangedOffsets]:
-        for partition, offsets in _offsets_by_partition(quiet_records.read_matching(where, ["_offset"])):
-            tally.record_changes(partition, offsets, offsets)
-            yield partition, offsets
-
-    def label_records(
-        batches: Iterable[pa.RecordBatch], new_rows: dict[int | None, pa.Table]
-    ) -> Iterable[LabelledBatch]:
-        labelled_batches = (
-            (batch, pc.if_else(match_mask(where, batch), REMOVE_RECORD, KEEP_RECORD)) for batch in batches
-        )
-        return _merge_new_rows(labelled_batches, new_rows, order_column) if new_rows else labelled_batches
-
-    def rewrite(old_records: RecordScan) -> Iterator[pa.RecordBatch]:
-        nonlocal removed_count
-        batches_to_rewrite = old_records.read_for_copy([order_column, *where.stored_names.values()])
-        for batch, actions in label_records(batches_to_rewrite, pending_rows):
-            removed_count += pc.equal(actions, REMOVE_RECORD).true_count
-            yield remaining_records(batch, actions)
-
     if is_compacted(topic):
         keys = pa.chunked_array([batch["_key"] for batch in quiet_records.read_matching(where, ["_key"])], pa.binary())
         new_rows = dict(pending_rows)
-        merged_batches = label_records(
-            quiet_records.read(["_key", *[order_column] * bool(new_rows), *where.stored_names.values()]), new_rows
-        )
+        batches = quiet_records.read(["_key", *[order_column] * bool(new_rows), *where.stored_names.values()])
+        merged_batches = _label_records(batches, where, new_rows, order_column)
         last_batches = (
             (batch, pa.repeat(_ADD_RECORD, len(batch))) for batch in _trailing_batches(appended_rows or new_rows)
         )
@@ -109,13 +87,38 @@ def copy_remaining(
         )
         if not is_in_order:
             _check_none_outdated(quiet_records, where, pa.concat_tables(appended_rows.values()))
-    changed_offsets = itertools.chain(removed_offsets(), insertions)
+    records = records._replace(tasks=records.plan())
+    ends = slice_ends(records.plan())
+    removed_counts = find_matches(store, quiet_records, where, ends, tally)
+    changed_slices = {*removed_counts, *count_by_slice(ends, insertions)}
+    rewrite = functools.partial(_read_remaining, where, pending_rows, order_column)
     copy_records(
-        store, draft, records, files, changed_offsets, rewrite, before_fill=functools.partial(tally.send, records)
+        store,
+        draft,
+        records,
+        files,
+        changed_slices,
+        lambda _: rewrite,
+        may_send=not pending_rows,  # each part takes some of them
+        before_fill=functools.partial(tally.send, records),
     )
     if appended_rows or pending_rows:
         _stage_trailing_rows(store, store.topic(draft), appended_rows or pending_rows, files, is_in_order)
-    return removed_count
+    return removed_counts.total()
+
+
+def _read_remaining(
+    where: Filter, pending_rows: dict[int | None, pa.Table], order_column: str, records: RecordScan
+) -> Iterator[pa.RecordBatch]:
+    batches = records.read_for_copy([order_column, *where.stored_names.values()])
+    return itertools.starmap(remaining_records, _label_records(batches, where, pending_rows, order_column))
+
+
+def _label_records(
+    batches: Iterable[pa.RecordBatch], where: Filter, new_rows: dict[int | None, pa.Table], order_column: str
+) -> Iterable[LabelledBatch]:
+    labelled_batches = ((batch, pc.if_else(match_mask(where, batch), REMOVE_RECORD, KEEP_RECORD)) for batch in batches)
+    return _merge_new_rows(labelled_batches, new_rows, order_column) if new_rows else labelled_batches
 
 
 def _stage_trailing_rows(
@@ -148,10 +151,6 @@ def _stage_trailing_rows(
 def remaining_records(batch: pa.RecordBatch, actions: pa.Array) -> pa.RecordBatch:
     stays = pc.not_equal(actions, REMOVE_RECORD)
     return batch.filter(stays) if stays.false_count else batch
-
-
-def _offsets_by_partition(batches: Iterable[pa.RecordBatch]) -> Iterator[ChangedOffsets]:
-    return ((partition, rows["_offset"]) for batch in batches for partition, rows in partition_runs(batch))
 
 
 def _take_early_rows(
@@ -212,7 +211,7 @@ def _refilled_offsets(inserted_rows: dict[int | None, pa.Table], tally: ChangeTa
     for partition, rows in inserted_rows.items():
         assert partition is not None
         offsets = pc.add(rows["_offset"].combine_chunks(), 1)
-        tally.record_refilled(partition, offsets[0].as_py(), len(offsets))
+        tally.record(partition, PartitionChanges(removed=-len(offsets), first_removed=offsets[0].as_py()))
         yield partition, offsets
 
 
@@ -230,8 +229,9 @@ def _insertion_points(
             for batch in records._replace(tasks=[replace(task, pieces=slices)]).read(["_timestamp", "_offset"]):
                 times = batch["_timestamp"].cast(pa.int64())
                 later_offsets = batch["_offset"].filter(pc.greater(times, max_ts))
-                for partition, offsets in _offsets_by_partition([batch.filter(pc.greater(times, min_ts))]):
-                    tally.record_inserts(partition, offsets[0].as_py(), (later_offsets or offsets[-1:])[0].as_py())
+                for partition, offsets in offsets_by_partition([batch.filter(pc.greater(times, min_ts))]):
+                    last_offset = (later_offsets or offsets[-1:])[0].as_py()
+                    tally.record(partition, PartitionChanges(first_removed=offsets[0].as_py(), floor=last_offset))
                     yield partition, offsets
                 if later_offsets:
                     break

@@ -2,30 +2,83 @@
 
 from __future__ import annotations
 
-import bisect
+import contextlib
 import functools
 import itertools
 import logging
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
 from typing import TypeVar
 
 import pyarrow as pa
 
+from jjq.api.topic import Topic
 from jjq.base.checks import counted
 from jjq.config import DAY_US, TopicConfig
+from jjq.errors import JjqError
 from jjq.model import Slice, StagedFile, visible_name
+from jjq.plans.changed_slices import SliceKey
 from jjq.plans.copies import RecordScan, stage_records
 from jjq.plans.target import WriteStore
+from jjq.plans.work import divide_slices, limited_to, run_all
+from jjq.reports import Progress
 from jjq.scans.dividing import Divided
 
-ChangedOffsets = tuple[int, pa.Array]  # a partition, and ascending offsets in it
+Rewrite = Callable[[RecordScan], Iterable[pa.RecordBatch]]
 Item = TypeVar("Item")
 # These limits keep each request to a broker short.
 _REQUEST_FILES = 2000
 _REQUEST_BYTES = 8 << 30
+_PART_BYTES = 64 << 20  # of the segments that one part rewrites
+_ROW_BYTES = 8  # added for each row, because rows that compress well still take time
 _log = logging.getLogger("jjq.topic")
+
+
+@dataclass
+class Rewritten:
+    """The files of each run of a `SegmentRewrite`, and the rows and uncompressed bytes in all of them."""
+
+    files: list[list[StagedFile]] = field(default_factory=list)
+    rows: int = 0
+    bytes: int = 0
+
+
+@dataclass(frozen=True)
+class SegmentRewrite:
+    """Stages some runs of segments for a draft. Each scan has at most one run of each partition, and ends its files."""
+
+    draft: Topic
+    scans: Sequence[RecordScan]
+    rewrite: Rewrite = RecordScan.read_for_copy
+
+    def __call__(self, store: WriteStore) -> Rewritten:
+        result = Rewritten()
+
+        def measured(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+            for batch in batches:
+                result.rows += len(batch)
+                result.bytes += batch.nbytes
+                yield batch
+
+        try:
+            for scan in self.scans:
+                result.files.append([])
+                stage_records(store.stage, self.draft, measured(self.rewrite(scan)), result.files[-1])
+        except BaseException:
+            with contextlib.suppress(JjqError):  # maintenance removes leftovers
+                store.discard([file for files in result.files for file in files])
+            raise
+        return result
+
+
+def divide_rewrite(tasks: Sequence[Divided], is_changed: Callable[[Slice], bool] = bool) -> list[list[Divided]]:
+    """Divide the slices into groups, each with enough changed slices for one `SegmentRewrite`."""
+
+    def weight(task: Divided, log_slice: Slice) -> int:
+        return log_slice.bytes + _ROW_BYTES * task.rows_in(log_slice) if is_changed(log_slice) else 0
+
+    return divide_slices(tasks, weight, _PART_BYTES)
 
 
 def copy_records(
@@ -33,18 +86,19 @@ def copy_records(
     draft: str,
     records: RecordScan,
     files: list[StagedFile],
-    changed_offsets: Iterable[ChangedOffsets] = (),
-    rewrite: Callable[[RecordScan], Iterable[pa.RecordBatch]] = RecordScan.read_for_copy,
+    changed_slices: Container[SliceKey] = (),
+    rewrite_for: Callable[[Sequence[Divided]], Rewrite] = lambda _: RecordScan.read_for_copy,
     *,
     keeps_age: bool = True,
+    may_send: bool = True,
     before_fill: Callable[[Counter[int]], None] | None = None,
-) -> None:
-    """Copy records to an empty draft, reusing unchanged segments where the store can.
+) -> Rewritten:
+    """Copy records to an empty draft, reusing unchanged segments where the store can. Return what was rewritten.
 
-    Files that are only staged are added to `files`, which the caller must commit.
-
-    `rewrite` gets at least the segments that contain one of `changed_offsets`, in several calls but in order within
-    each partition. `before_fill` gets the number of copied rows by partition, while the draft is still empty.
+    Files that are only staged are added to `files`, which the caller must commit. `changed_slices` refer to
+    `records.tasks`. `rewrite_for` is called with consecutive groups of those. Its result gets at least the group's
+    changed slices, in several calls but in order within each partition, and must be picklable if `may_send` is true.
+    `before_fill` gets the number of copied rows by partition, while the draft is still empty.
     """
     tasks = records.plan()
     target = store.topic(draft)
@@ -55,38 +109,45 @@ def copy_records(
             "the records of topic %r are copied, so their retention starts again; `jjq topic trim` removes them earlier",
             visible_name(draft),
         )
-    changed_slices = (
-        _find_changed_slices(tasks, changed_offsets)
-        if can_reuse
-        else {log_slice for task in tasks for log_slice in task.pieces}
-    )
-    rows_done = 0
-    total_rows = sum(
-        task.rows_in(log_slice) for task in tasks for log_slice in task.pieces if log_slice in changed_slices
-    )
+    log_starts = {task.part.rows.partition: task.log_start for task in tasks}
 
-    def report_progress(rows: int, *_: object) -> None:
-        records.progress(rows_done + rows, total_rows, counted(rows_done + rows, "row"))
+    def is_changed(log_slice: Slice) -> bool:
+        is_in_base = log_slice.start < log_starts[log_slice.partition]  # only segments can be reused
+        return not can_reuse or is_in_base or (log_slice.partition, log_slice.end) in changed_slices
 
+    def group(log_slice: Slice) -> int | None:
+        return age_group(target.config if keeps_age else None, log_slice) if is_changed(log_slice) else None
+
+    total_rows = sum(task.rows_in(log_slice) for task in tasks for log_slice in filter(is_changed, task.pieces))
+    rows_before = 0
+    parts = []
+    passes = []
+    for part_tasks in divide_rewrite(tasks, is_changed):
+        passes.append(list(plan_copy_passes([task.pieces for task in part_tasks], group)))
+        scans = []
+        for _, runs in passes[-1]:
+            if run_tasks := [limited_to(task, run) for task, run in zip(part_tasks, runs, strict=True) if run]:
+                progress = functools.partial(_report_progress, records.progress, rows_before, total_rows)
+                scans.append(records._replace(tasks=run_tasks, progress=progress))
+                rows_before += sum(task.rows_in(log_slice) for task in run_tasks for log_slice in task.pieces)
+        parts.append(SegmentRewrite(target, scans, rewrite_for(part_tasks)))
+
+    total = Rewritten()
     draft_files = list[StagedFile | Slice]()
     initial_file_count = len(files)
     source_end_offsets = dict[str, int]()
-    group = functools.partial(age_group, target.config if keeps_age else None)
-    for reused_slices, runs in plan_copy_passes(
-        [task.pieces for task in tasks], lambda log_slice: group(log_slice) if log_slice in changed_slices else None
-    ):
-        draft_files += reused_slices
-        if run_tasks := [replace(task, pieces=run) for task, run in zip(tasks, runs, strict=True) if run]:
-            first_index = len(files)
-            stage_records(
-                store.stage, target, rewrite(records._replace(tasks=run_tasks, progress=report_progress)), files
-            )
-            draft_files += files[first_index:]
+    for part_passes, rewritten in zip(passes, run_all(store, parts, may_send=may_send), strict=True):
+        total.rows += rewritten.rows
+        total.bytes += rewritten.bytes
+        files_of_runs = iter(rewritten.files)
+        for reused_slices, runs in part_passes:
             end_offsets = {run[-1].partition: run[-1].end for run in runs if run}
+            new_files = next(files_of_runs) if end_offsets else []
+            files += new_files
+            draft_files += [*reused_slices, *new_files]
             source_end_offsets |= {
-                file.uuid: end_offsets[file.partition] for file in files[first_index:] if file.partition in end_offsets
+                file.uuid: end_offsets[file.partition] for file in new_files if file.partition in end_offsets
             }
-            rows_done += sum(task.rows_in(log_slice) for task in run_tasks for log_slice in task.pieces)
     if before_fill is not None:
         row_counts = Counter[int]()
         for file in draft_files:
@@ -95,8 +156,15 @@ def copy_records(
     has_reused_slices = len(draft_files) > len(files) - initial_file_count
     if has_reused_slices or (keeps_age and draft_files):
         for request in _split_into_requests(draft_files):
-            store.backend.fill_draft(target.id, records.topic.id, request, source_end_offsets if keeps_age else None)
+            ids = (file.uuid for file in request if isinstance(file, StagedFile))
+            end_offsets_by_id = {uuid: source_end_offsets[uuid] for uuid in ids if uuid in source_end_offsets}
+            store.backend.fill_draft(target.id, records.topic.id, request, end_offsets_by_id if keeps_age else None)
         del files[initial_file_count:]
+    return total
+
+
+def _report_progress(progress: Progress, rows_before: int, total_rows: int, rows: int, *_: object) -> None:
+    progress(rows_before + rows, total_rows, counted(rows_before + rows, "row"))
 
 
 def age_group(config: TopicConfig | None, log_slice: Slice) -> int:
@@ -134,25 +202,6 @@ def plan_copy_passes(
 
     for step in itertools.zip_longest(*map(steps, partitions), fillvalue=(list[Item](), list[Item]())):
         yield [item for reused_items, _ in step for item in reused_items], [run for _, run in step]
-
-
-def _find_changed_slices(tasks: Sequence[Divided], changed_offsets: Iterable[ChangedOffsets]) -> set[Slice]:
-    """Return the slices that must be rewritten because they contain a changed offset.
-
-    Slices of base snapshots are always included, because only segments can be reused.
-    """
-    changed_slices = {log_slice for task in tasks for log_slice in task.pieces if log_slice.start < task.log_start}
-    slices_by_partition = {task.part.rows.partition: task.pieces for task in tasks}
-    for partition, offsets in changed_offsets:
-        slices = slices_by_partition.get(partition, ())
-        position = 0
-        while position < len(offsets):
-            index = bisect.bisect_right(slices, offsets[position].as_py(), key=lambda log_slice: log_slice.end)
-            if index == len(slices):
-                break
-            changed_slices.add(slices[index])
-            position = bisect.bisect_left(offsets, slices[index].end, position, key=lambda offset: offset.as_py())
-    return changed_slices
 
 
 def _split_into_requests(draft_files: Sequence[StagedFile | Slice]) -> Iterator[list[StagedFile | Slice]]:

@@ -68,6 +68,7 @@ from jjq.pipe_settings import PipeInfo, PipeSettings
 from jjq.plans.added_key import add_key, spell_key
 from jjq.plans.blanks import warning_of_lost_columns
 from jjq.plans.corrections import EVERY_ROW, Correction
+from jjq.plans.key_advice import warn_of_large_partitions
 from jjq.plans.new_rows import is_in_memory, tables_of
 from jjq.plans.provenance import read_point_of
 from jjq.plans.repeating import replacement_as_conflict
@@ -1011,7 +1012,9 @@ class Store(AsyncClosing, HidesInternals):
             change=change,
             details=details,
         )
-        return backend.commit(request)
+        commit = backend.commit(request)
+        warn_of_large_partitions(self, request.staged)
+        return commit
 
     def discard(self, staged: Sequence[StagedFile]) -> None:
         """Removes staged files, except those that have been committed."""

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import pickle
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import pyarrow as pa
 from pyspark.sql.datasource import DataSourceReader, InputPartition
 
 from pyspark_jjq.adapter import requests
 from pyspark_jjq.adapter.messages import StreamRequest, WriteRequest
+from pyspark_jjq.adapter.options import CatalogOptions
 from pyspark_jjq.adapter.scan import EMPTY_TASK, QueryReader
 from pyspark_jjq.adapter.stream import AdapterStream
+from pyspark_jjq.host.jobs import using_executors
 from pyspark_jjq.host.link import Link, Message
 from pyspark_jjq.host.row_messages import encode_rows
 
@@ -23,15 +26,20 @@ class DriverCalls:
     _stream: AdapterStream
     has_state = False
 
-    def __init__(self, _: Link) -> None:
-        pass
+    def __init__(self, link: Link) -> None:
+        self._link = link
 
     def answer(self, message: Message) -> Message:
         """Run one request from the JVM of Spark's driver, and return the reply.
 
         The JVM cannot hold Python objects, so messages carry readers, writers and tasks as pickled bytes.
         """
+        runs_jobs = message.value.pop("runs_jobs", False)  # an older jar does not
         request: WriteRequest = message.value
+
+        def corrections_at(find_path: Callable[[], str]) -> contextlib.AbstractContextManager[None]:
+            return using_executors(self._link, find_path) if runs_jobs else contextlib.nullcontext()
+
         match request["operation"]:
             case "tasks":
                 reader: DataSourceReader = message.load(0)
@@ -45,11 +53,13 @@ class DriverCalls:
                 # A micro-batch plans its commit again, because its tasks may have created or changed the topic.
                 writer = message.load(0) or requests.writer(request)
                 outputs = [message.load(index) for index in range(1, len(message.attachments))]
-                getattr(writer, step)(outputs, *([request["batch"]] if "batch" in request else []))
+                with corrections_at(lambda: writer.options.path):
+                    getattr(writer, step)(outputs, *([request["batch"]] if "batch" in request else []))
                 return Message()
             case operation if operation.startswith("stream_"):
                 return self._answer_stream(message.value)
-        answer = requests.answer(json.dumps(request))
+        with corrections_at(lambda: CatalogOptions(request["store"]).location()):
+            answer = requests.answer(json.dumps(request))
         if isinstance(answer.attachment, AdapterStream):
             self._stream = answer.attachment
             self.has_state = True

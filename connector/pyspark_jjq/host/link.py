@@ -64,6 +64,11 @@ class Link:
         """Answer the last request. If that has its reply, wait for the next one and answer that."""
         self._send({"result": message.value}, message.attachments)
 
+    def ask_for_job(self, attachments: Sequence[Any]) -> Message:
+        """Put off the reply to the last request until the JVM has run a Spark job. Return the job's outcome."""
+        self._send({"job": True}, attachments)
+        return self.receive()
+
     def _send(self, value: Any, attachments: Sequence[Any]) -> None:
         """Send a reply. Each request gets exactly one, so first wait for a request if the last has been answered."""
         text = json.dumps(value).encode()

@@ -10,6 +10,7 @@ import pyarrow as pa
 from pyspark import TaskContext
 
 from pyspark_jjq.adapter.messages import TaskRequest
+from pyspark_jjq.host.jobs import run_task
 from pyspark_jjq.host.link import Link, Message
 from pyspark_jjq.host.row_messages import encode_rows
 from pyspark_jjq.real_time.sink import RealTimeSink
@@ -28,7 +29,7 @@ class TaskCalls:
         return self._real_time is not None
 
     def answer(self, message: Message) -> Message:
-        """Answer one request of a Spark task: a read, a write, or a step of a real-time source or sink."""
+        """Answer one request of a Spark task: a read, a write, a part of a correction, or a real-time step."""
         request: TaskRequest = message.value
         match request.pop("operation"):
             case "read":
@@ -37,6 +38,9 @@ class TaskCalls:
                 context = TaskContext._getOrCreate()
                 context._partitionId, context._localProperties = request["partition"], request["properties"]
                 return Message(None, [pickle.dumps(message.load(0).write(self._received_rows()))])
+            case "run":
+                TaskContext._getOrCreate()
+                return run_task(message)
             case "begin":
                 self._real_time = self._real_time or message.load(0)
                 # A process with a task context runs no maintenance. A sink's first task creates none, so it can.

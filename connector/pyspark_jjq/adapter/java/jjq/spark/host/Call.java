@@ -29,7 +29,11 @@ public final class Call {
       throws IOException {
     Link link = Host.link(interpreter, Host.DRIVER, Host.DRIVER);
     try {
-      return link.call(request, attachments);
+      Link.Reply reply = link.call(request.deepCopy().put("runs_jobs", true), attachments);
+      while (reply.asksForJob) {
+        reply = RewriteJob.run(interpreter, link, reply.attachments);
+      }
+      return reply;
     } finally {
       link.release(IDLE_SECONDS);
     }

@@ -28,6 +28,9 @@ public final class Errors {
   }
 
   private static RuntimeException raise(IOException error, Throwable reported) {
+    if (error instanceof RewriteJob.Failed) {
+      Platform.throwException(error.getCause());
+    }
     if (!isStop(error)) {
       Platform.throwException(
           reported); // Spark's exceptions are checked, but its interfaces declare none

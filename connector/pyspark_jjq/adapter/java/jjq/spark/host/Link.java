@@ -35,7 +35,7 @@ public final class Link {
   private String threads;
 
   /** The child's error. The link can take further requests. */
-  public static final class Refused extends IOException {
+  public static class Refused extends IOException {
     private static final long serialVersionUID = 1L;
 
     Refused(String message) {
@@ -46,6 +46,7 @@ public final class Link {
   public static final class Reply {
     public JsonNode result;
     public byte[][] attachments;
+    boolean asksForJob; // the real reply follows the job's results
   }
 
   Link(Host host, File socket, String pool) throws IOException {
@@ -111,6 +112,7 @@ public final class Link {
     if (reply.result.has("error")) {
       throw new Refused(reply.result.get("error").asText());
     }
+    reply.asksForJob = reply.result.has("job");
     reply.result = reply.result.get("result");
     return reply;
   }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import threading
 from collections.abc import Callable
@@ -16,6 +17,8 @@ from tests.bench.table import Row, at_most_more
 
 EVERY_S = 0.02
 MOST_MORE = 100e6
+KEYED_ROWS = "SELECT md5(string(id)) AS id, id AS n FROM range({}, {}, 1, 16)"
+UPSERT = "WHEN MATCHED THEN UPDATE SET * WHEN NOT MATCHED THEN INSERT *"
 
 
 def workers() -> list[int]:
@@ -93,4 +96,23 @@ def catalog_memory(run: Run) -> list[Row]:
     ]
 
 
-BENCHMARKS = {"spark-catalog-memory": catalog_memory}
+def large_write_memory(run: Run) -> list[Row]:
+    """An overwrite and a MERGE of a keyed table, at Spark's default limits. Half of each one's keys are new."""
+    counts = run.scaled(10_000_000, 100), run.scaled(100_000_000, 1000)
+    peaks: dict[str, list[float]] = {"Overwrite": [], "MERGE": []}
+    for count in counts:
+        with place(run) as here:
+            register_catalog(session(), **here.options)
+            old, new, merged = (KEYED_ROWS.format(step * count // 2, step * count // 2 + count) for step in range(3))
+            session().sql(f"CREATE TABLE jjq.t TBLPROPERTIES (key 'id', partitions '16') AS {old}")
+            peaks["Overwrite"].append(peak(functools.partial(session().sql, f"INSERT OVERWRITE jjq.t {new}")))
+            merge = f"MERGE INTO jjq.t t USING ({merged}) s ON t.id = s.id {UPSERT}"
+            peaks["MERGE"].append(peak(functools.partial(session().sql, merge)))
+            assert session().table("jjq.t").count() == count * 3 // 2
+    return [
+        Row(f"{what} of {counts[1]:,} keys", "A tenth of the keys", "B", sizes[1:], sizes[:1], at_most_more(MOST_MORE))
+        for what, sizes in peaks.items()
+    ]
+
+
+BENCHMARKS = {"spark-catalog-memory": catalog_memory, "spark-large-write-memory": large_write_memory}

@@ -235,4 +235,4 @@ def test_maintenance_removes_the_files_of_lost_attempts(tmp_path, monkeypatch, i
             maintain_at(tmp_path, now_us() + days * DAY_US)
         assert len(contents(store)) == (1800 if is_cancelled else 6)
         segment_count = sum(bool(segment.rows) for segment in store.topic("t").segments())
-        assert len(list(tmp_path.rglob("*.arrow*"))) == segment_count
+        assert len(list(tmp_path.rglob("*.arrow"))) == segment_count

@@ -22,13 +22,14 @@ from jjq.api.topic import Topic
 from jjq.base.clock import now_us
 from jjq.client import objects, staging
 from jjq.client.channel import RemoteChannel
-from jjq.client.connection import ANSWER_S, COPY_S, Connection
+from jjq.client.connection import ANSWER_S, Connection
 from jjq.client.direct_read import LocalFiles
 from jjq.client.filters import pack_where, supported_form
 from jjq.client.jobs import RemoteJobs
 from jjq.client.pipes import RemotePipes
 from jjq.client.pubsub import RemotePubSub
 from jjq.client.session import ClientSession
+from jjq.client.staging import COPY_S
 from jjq.client.subscriber import RemoteSubscriber
 from jjq.client.topic import RemoteReader, RemoteTopicLog, unpack_topic
 from jjq.client.views import RemoteViews

@@ -46,7 +46,6 @@ _FIRST_PAUSE_S = 0.05
 _LONGEST_PAUSE_S = 2.0
 ANSWER_S = 60.0  # timeout of an action that does not wait for records
 _MARGIN_S = 15.0  # added to the timeout of one that does
-COPY_S = 3600.0  # timeout of an action that may copy or compare records
 _PING_S = 7.0  # a broker drops a session after 30 s of silence
 _PING_ANSWER_S = 5.0
 _MAX_WAITING_NUMBERS = 100  # the most unanswered requests to list in a request

@@ -16,7 +16,7 @@ from jjq.access.stage import CommitRequest, Stage
 from jjq.api.features import require
 from jjq.base.backoff import Backoff
 from jjq.client.brokers import BrokerLink
-from jjq.client.connection import ANSWER_S, COPY_S, put_stream
+from jjq.client.connection import ANSWER_S, put_stream
 from jjq.client.journal import StageJournal
 from jjq.client.reading import drop_lost_link, next_batch
 from jjq.client.session import ClientSession
@@ -30,6 +30,7 @@ from jjq.model import Commit, StagedFile
 
 _COLUMNS = {"keys": wire.KEYS, "headers": wire.HEADERS, "timestamps": wire.TIMESTAMPS}
 _MESSAGE_BYTES = 4 << 20  # larger batches are split
+COPY_S = 3600.0  # timeout of an action that may copy or compare records
 _TICKET_FILES = 1000
 _QUICK_FILES = 1000  # the broker commits this many within the usual time
 

@@ -22,7 +22,7 @@ from tests.support.spark_programs import PROGRAMS, catalog_jar, last_line, run, 
 from tests.support.stores import assert_intact
 
 # ruff: noqa: F811
-pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.spark, pytest.mark.timeout(600)]
 
 DAYS = 4
 STATEMENTS = [
@@ -109,7 +109,6 @@ def test_tasks_rewrite_through_every_kind_of_access(tmp_path, catalog_jar, reque
         assert [(row["day"], row["n"]) for row in store.topic("t").table().to_pylist()] == EXPECTED
 
 
-@pytest.mark.spark
 def test_only_a_large_delete_starts_a_job(spark, store):
     def job_count(statement):
         spark.sparkContext.setJobGroup(statement, "")

@@ -7,11 +7,12 @@ import pyarrow as pa
 import pytest
 
 import jjq
+from jjq.access import large_partitions
 from jjq.client import staging as client_staging
 from jjq.engine import conditions
 from jjq.format import spill
 from jjq.integration import ChangeRows, SummaryCollector
-from jjq.plans import inserts, key_advice, restoring, summaries, written_keys
+from jjq.plans import inserts, restoring, summaries, written_keys
 
 SCHEMA = pa.schema({"id": pa.string(), "day": pa.int64(), "total": pa.int64()})
 
@@ -159,13 +160,15 @@ def test_keys_are_read_only_from_a_file_that_matches_its_description(store):
         list(store.backend.read_staged_keys([replace(file, meta_crc=file.meta_crc ^ 1)]))
 
 
-@pytest.mark.parametrize("write", ["commit", "overwrite", "added key"])
+@pytest.mark.parametrize("write", ["commit", "push", "overwrite", "added key"])
 def test_too_many_keys_in_a_partition_warn_once(store, monkeypatch, caplog, write):
     def load(name, partitions):
         store.create_topic(name, schema=SCHEMA, partitions=partitions, key=None if write == "added key" else "id")
         for _ in range(1 if write == "added key" else 2):
             if write == "overwrite":
                 store.overwrite_topic(name, rows)
+            elif write == "push":
+                store.topic(name).push_table(rows, merge_schema=True)  # staged, like a large push
             else:
                 with store.stage() as staging:
                     staging.write(name, rows)
@@ -173,7 +176,17 @@ def test_too_many_keys_in_a_partition_warn_once(store, monkeypatch, caplog, writ
         store.alter_topic(name, key="id")
         return [record.args for record in caplog.records if record.levelname == "WARNING"]
 
-    monkeypatch.setattr(key_advice, "_PARTITION_KEYS", 100)
+    monkeypatch.setattr(large_partitions, "_PARTITION_KEYS", 100)
+    monkeypatch.setattr(large_partitions, "_warned_names", set())
     rows = to_table(numbered_rows(range(120)))
     assert load("t", 1) == [("120", "t", "id", 3)]
     assert len(load("advised", 3)) == 1
+
+
+def test_removing_many_keys_does_not_warn(store, monkeypatch, caplog):
+    for name in ("deleted", "overwritten"):
+        store.create_topic(name, schema=SCHEMA, key="id").push_table(to_table(numbered_rows(range(120))))
+    monkeypatch.setattr(large_partitions, "_PARTITION_KEYS", 100)
+    assert store.delete_rows("deleted", "total = 0") == 120
+    store.overwrite_topic("overwritten", to_table(numbered_rows([1])))
+    assert [record for record in caplog.records if record.levelname == "WARNING"] == []

@@ -12,6 +12,7 @@ import pyarrow as pa
 
 from jjq.access import outcomes, successors
 from jjq.access.append_requests import array_request, build_request, checked_request, first_key_of, single_request
+from jjq.access.large_partitions import warn_of_large_partitions
 from jjq.access.partitioning import column_name, partition_of_each, route_rows, to_physical_table
 from jjq.access.stage import CommitRequest, Stage, check_commit
 from jjq.access.topic_log import TopicLog
@@ -289,6 +290,7 @@ def push_prepared(
                 writer_id,
                 topic.name,
             )
+        warn_of_large_partitions(staged_files, lambda _: topic)
         positions = _committed_positions(topic, log, commit, staged_files, routing=None)
         return _in_input_order(positions, table, partition_count, default_partition)
     while True:  # routes the rows again if the topic has gained partitions

@@ -1,19 +1,15 @@
-"""Advises a key for a table whose updates or properties need one, and partitions for a large keyed table."""
+"""Advises a key for a table whose updates cost too much without one, or whose properties need one."""
 
 from __future__ import annotations
 
 import contextlib
 import functools
 import logging
-import math
-from collections import Counter
 from collections.abc import Sequence
 
 from jjq.api.topic import Topic
-from jjq.config import MAX_PARTITIONS
 from jjq.errors import JjqError
 from jjq.history.versions import ANY_VERSION
-from jjq.model import StagedFile, visible_name
 from jjq.plans.segment_reuse import Rewritten
 from jjq.plans.target import WriteStore
 
@@ -25,7 +21,6 @@ _COSTLY_RATIO = 20
 # Merges count as repeated if this many of the table's recent versions are merges.
 _REPEATED_MERGES = 3
 _RECENT_VERSIONS = 50
-_PARTITION_KEYS = 10_000_000
 _log = logging.getLogger("jjq.topic")
 _warned_of_merges: set[str] = set()  # table IDs
 _warned_of_partitions: set[tuple[str, str]] = set()  # store.ids and topic names
@@ -74,30 +69,6 @@ def warn_if_merges_need_key(
                 f"{changed_rows:,}",
                 statement,
             )
-
-
-def warn_of_large_partitions(store: WriteStore, files: Sequence[StagedFile]) -> None:
-    """Warn after a commit has put too many keys into one partition, once for each process and table."""
-    row_counts = Counter[tuple[str, int]]()
-    for file in files:
-        row_counts[file.topic_id, file.partition] += file.rows
-    for (topic_id, _), count in row_counts.most_common():
-        if count <= _PARTITION_KEYS:
-            return
-        with contextlib.suppress(JjqError):  # the commit has succeeded
-            topic = store.topic_by_id(topic_id)
-            name = visible_name(topic.name)
-            if topic.key and (store.id, name) not in _warned_of_partitions:
-                _warned_of_partitions.add((store.id, name))
-                _log.warning(
-                    "this write put %s rows into one partition of the keyed table %r. Until a partition has its "
-                    "snapshot, one task reads all of it. To use more tasks, load the rows into a new table with a "
-                    "higher value for partitions, as in TBLPROPERTIES (key '%s', partitions '%d')",
-                    f"{count:,}",
-                    name,
-                    ",".join(topic.key),
-                    min(MAX_PARTITIONS, topic.partitions * math.ceil(2 * count / _PARTITION_KEYS)),
-                )
 
 
 def warn_if_properties_need_key(topic: Topic) -> None:

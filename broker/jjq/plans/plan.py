@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 
 import pyarrow as pa
 
+from jjq.access.large_partitions import warn_of_large_partitions
 from jjq.access.read_point import ReadPoint
 from jjq.api.topic import Topic
 from jjq.base.checks import counted, short_repr
@@ -235,6 +236,7 @@ class ChangeRows(WritePlan):
             )
         if self.read_at is None and self.replaces == ALL_ROWS and not commit.duplicate:
             record_superseded(point)
+        warn_of_large_partitions(files, store.topic_by_id)
         return commit
 
     def _find_collision_error(

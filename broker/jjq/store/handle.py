@@ -15,6 +15,7 @@ import pyarrow as pa
 
 from jjq.access.by_name import by_name
 from jjq.access.data_loss import check_on_data_loss
+from jjq.access.large_partitions import warn_of_large_partitions
 from jjq.access.objects import digest_of
 from jjq.access.read_point import ReadPoint
 from jjq.access.stage import Stage, check_commit, check_staged
@@ -68,7 +69,6 @@ from jjq.pipe_settings import PipeInfo, PipeSettings
 from jjq.plans.added_key import add_key, spell_key
 from jjq.plans.blanks import warning_of_lost_columns
 from jjq.plans.corrections import EVERY_ROW, Correction
-from jjq.plans.key_advice import warn_of_large_partitions
 from jjq.plans.new_rows import is_in_memory, tables_of
 from jjq.plans.provenance import read_point_of
 from jjq.plans.repeating import replacement_as_conflict
@@ -1013,7 +1013,8 @@ class Store(AsyncClosing, HidesInternals):
             details=details,
         )
         commit = backend.commit(request)
-        warn_of_large_partitions(self, request.staged)
+        if change is None:  # the files of a correction may hold deletes
+            warn_of_large_partitions(request.staged, self.topic_by_id)
         return commit
 
     def discard(self, staged: Sequence[StagedFile]) -> None:

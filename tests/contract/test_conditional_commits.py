@@ -56,10 +56,10 @@ def test_a_write_just_before_every_lock_is_compared_and_cannot_starve_the_commit
     point = jjq.ReadPoint.of(topic)
     topic.push({"id": 3, "n": 6})
 
-    def write_first(context, request, also=None, scope=None, check=None, changes=None):
+    def write_first(context, request, also=None, scope=None, check=None, changes=None, **options):
         if check is not None:
             store.commit(staged(store, {key: 6})) if as_file else topic.push({"id": key, "n": 6})
-        return commit(context, request, also, scope, check, changes)
+        return commit(context, request, also, scope, check, changes, **options)
 
     monkeypatch.setattr(staging, "commit", write_first)
     with pytest.raises(jjq.CommitConflict) if key == 0 else contextlib.nullcontext():

@@ -72,7 +72,6 @@ class ReadRequest(Request, total=False):
     exactTasks: bool
     numberedTasks: bool
     # Of a MERGE's target:
-    merge_note: str  # what its plan shows
     null_safe: list[str]  # the keys that ON compares with <=>
 
 

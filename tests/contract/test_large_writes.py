@@ -190,3 +190,17 @@ def test_removing_many_keys_does_not_warn(store, monkeypatch, caplog):
     assert store.delete_rows("deleted", "total = 0") == 120
     store.overwrite_topic("overwritten", to_table(numbered_rows([1])))
     assert [record for record in caplog.records if record.levelname == "WARNING"] == []
+
+
+def test_first_load_does_not_read_its_keys_back(store, monkeypatch):
+    def record_and_read(backend, files, read=type(store.backend).read_staged_keys):
+        read_files.extend(files)
+        return read(backend, files)
+
+    read_files = []
+    monkeypatch.setattr(type(store.backend), "read_staged_keys", record_and_read)
+    store.create_topic("t", schema=SCHEMA, key="id", partitions=2)
+    store.overwrite_topic("t", to_table(numbered_rows(range(100))))
+    assert (rows_of(store.topic("t")), read_files) == (numbered_rows(range(100)), [])
+    store.overwrite_topic("t", to_table(numbered_rows(range(50, 150))))
+    assert (rows_of(store.topic("t")), len(read_files)) == (numbered_rows(range(50, 150)), 2)

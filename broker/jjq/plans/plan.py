@@ -209,6 +209,8 @@ class ChangeRows(WritePlan):
         topic = store.topic(self.topic) if self.read_at is None else store.topic_by_id(self.read_at.topic_id)
         point = self.read_at or ReadPoint.of(topic)
         summary = RowSummary.combine(admitted)
+        if self.replaces is not None and not any(point.ends.values()):  # there is no row to compare a key with
+            summary = RowSummary()
         deletes = list[StagedFile]()
         owner = batch.owner if batch else None
         inserted_count = deleted_count = 0

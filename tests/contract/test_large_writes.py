@@ -193,11 +193,11 @@ def test_removing_many_keys_does_not_warn(store, monkeypatch, caplog):
 
 
 def test_first_load_does_not_read_its_keys_back(store, monkeypatch):
-    def record_and_read(backend, files, read=type(store.backend).read_staged_keys):
+    def record_and_read(backend, files):
         read_files.extend(files)
         return read(backend, files)
 
-    read_files = []
+    read_files, read = [], type(store.backend).read_staged_keys
     monkeypatch.setattr(type(store.backend), "read_staged_keys", record_and_read)
     store.create_topic("t", schema=SCHEMA, key="id", partitions=2)
     store.overwrite_topic("t", to_table(numbered_rows(range(100))))

@@ -3,12 +3,15 @@
 import contextlib
 import itertools
 import json
+import os
 import shutil
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pyarrow as pa
+import pyspark
 import pytest
 
 import jjq
@@ -40,7 +43,8 @@ def run_steps(tmp_path, jar, mode, options, steps):
     (faults := tmp_path / "faults").mkdir()
     shutil.copy(PROGRAMS / "faulty_parts.py", faults / "sitecustomize.py")
     arguments = mode, jar, json.dumps(options), json.dumps(steps)
-    variables = {"FAULTS": str(faults), "PYTHONPATH": str(faults)}
+    packages = Path(pyspark.__file__).parents[1]  # perhaps of another version of Spark
+    variables = {"FAULTS": str(faults), "PYTHONPATH": f"{faults}{os.pathsep}{packages}"}
     return last_line(run(sys.executable, PROGRAMS / "rewrite_job.py", *arguments, where=tmp_path, **variables))
 
 

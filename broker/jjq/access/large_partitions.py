@@ -1,4 +1,4 @@
-"""Advises more partitions for a keyed table that a load has made too large for one task."""
+"""Warns when a load puts too many rows into one partition of a keyed table."""
 
 from __future__ import annotations
 

@@ -27,9 +27,10 @@ class KeyGroups(Spill):
             yield pa.Table.from_batches(batches, self._row_schema)
 
     def pair_with(self, other_batches: Iterable[pa.RecordBatch]) -> Iterator[tuple[pa.Table, pa.Table]]:
-        """Yield each of the other rows once, after a table that has all own rows with its key.
+        """Yield pairs of tables for a join by key: some of these rows, and some rows of `other_batches`.
 
-        The other rows keep their order unless the own rows are on disk.
+        Each row of `other_batches` is in one pair, whose first table has all matches of its key. Those rows keep their
+        order unless this object has spilled to disk.
         """
         if not self.is_on_disk:
             (own_rows,) = self.tables()

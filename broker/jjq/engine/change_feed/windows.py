@@ -1,4 +1,4 @@
-"""Finds the earlier records for many steps of one partition at once, where each step would otherwise scan the table.
+"""Finds the previous record of each changed key for many steps of a feed, with one scan of the partition.
 
 1. The keys and offsets of the table, and of each step's winning records, are grouped by key on disk.
 2. Each group gives the offset of the record that a key had before each step that changes it.

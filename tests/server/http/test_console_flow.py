@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.console import Console
 from tests.support.console_fixtures import MARKUP, browser, chromium
-from tests.support.job_commits import backdated, commit_query, offsets_in, record_export
+from tests.support.job_commits import add_readers, backdated, commit_query, offsets_in, record_export
 
 __all__ = ["browser", "chromium"]
 
@@ -14,6 +14,16 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 NAMES = "#flow li b"
 BOXES = "return [...document.querySelectorAll('#flow li')].map((node) => node.getBoundingClientRect().toJSON())"
+# Returns the text of each matching element that is cut off at a side, or whose content does not fit in it.
+CUT_OFF = """
+return [...document.querySelectorAll(arguments[0])].filter((node) => {
+  const box = node.getBoundingClientRect();
+  const region = node.closest('.wide').getBoundingClientRect();
+  const isInside = box.width > 0 && box.left >= region.left && box.right <= Math.min(region.right, innerWidth);
+  return !isInside || node.scrollWidth > node.clientWidth || node.scrollHeight > node.clientHeight;
+}).map((node) => node.textContent);
+"""
+TABLES = ["orders_raw", "orders_bronze", "customer_orders_silver", "customer_orders_gold"]
 
 
 def assert_no_overlap(browser):
@@ -21,6 +31,21 @@ def assert_no_overlap(browser):
         side_by_side = a["right"] <= b["left"] or b["right"] <= a["left"]
         stacked = a["bottom"] <= b["top"] or b["bottom"] <= a["top"]
         assert side_by_side or stacked
+
+
+def open_pipeline(front, browser, names):
+    """Join these topics with queries that are behind, export the last topic, and open the overview."""
+    store = front.store
+    with backdated():
+        for name in names:
+            store.create_topic(name).push_many([b"x"] * 1200)
+        for source, target in itertools.pairwise(names):
+            commit_query(store, f"build_{target}", [offsets_in(store.topic(source), 1)], [target])
+    record_export(store, names[-1], "s3://lake/finance")
+    console = Console(browser, front.url)
+    console.open()
+    console.see(NAMES, "finance")
+    return console
 
 
 def test_flow_joins_topics_and_an_operator_retires_a_stalled_job(front, browser):
@@ -113,3 +138,40 @@ def test_similar_names_get_labels_that_show_their_difference(front, browser):
     for (entity, region), label in zip(words, labels, strict=True):
         assert entity in label
         assert region in label
+
+
+def test_three_stages_and_an_export_fit_in_1400_pixels(front, browser):
+    browser.resize(1400, 900)
+    open_pipeline(front, browser, TABLES)
+    assert len(browser.run(BOXES)) == 8
+    assert browser.run(CUT_OFF, "#flow li, #flow li > *") == []
+    assert_no_overlap(browser)
+
+
+def test_end_of_a_long_pipeline_is_reached_by_scrolling(front, browser):
+    browser.resize(1400, 900)
+    open_pipeline(front, browser, [f"orders_step_{number}" for number in range(8)])
+    assert browser.run(CUT_OFF, "#flow li:first-child, #flow li:first-child > *") == []
+    browser.run("document.querySelector('#flow').scrollLeft = 10000")
+    assert browser.run(CUT_OFF, "#flow li:last-child, #flow li:last-child > *") == []
+    assert_no_overlap(browser)
+
+
+def test_flow_shows_every_lag_and_state_on_a_phone(front, browser):
+    browser.resize(400, 800)
+    open_pipeline(front, browser, TABLES)
+    assert browser.run(CUT_OFF, "#flow li, #flow li > *") == []
+    assert_no_overlap(browser)
+
+
+def test_tables_show_every_lag_and_state_on_a_phone(front, browser):
+    browser.resize(400, 800)
+    add_readers(front.store, front.store.create_topic("customer_payments"))
+    console = open_pipeline(front, browser, TABLES)
+    for table in ("#jobs", "#pipes", "#consumers"):
+        console.see(f"{table} td", "")
+        assert browser.run(CUT_OFF, f"{table} :is([data-title=Lag], [data-title=State])") == [], table
+
+    console.open("group/group")
+    console.see("td[data-title=Topic]", "customer_payments")
+    assert browser.run(CUT_OFF, "td[data-title=Lag]") == []

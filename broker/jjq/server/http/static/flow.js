@@ -7,10 +7,10 @@ import { assignLabels } from "./flow-labels.js";
 import { layOut } from "./flow-layout.js";
 import { number } from "./format.js";
 
-// Sizes in pixels. Six columns fit on a wide page.
+// Sizes in pixels. The stylesheet narrows a drawing that lacks room, so that eight columns fit on a wide page.
 const WIDTH = 178;
-const HEIGHT = 58;
-const COLUMN_GAP = 42;
+const HEIGHT = 68;
+const COLUMN_GAP = 30;
 const ROW_GAP = 12;
 
 const FIRST_LIMITS = { flows: 4, rows: 6 };
@@ -18,6 +18,10 @@ const GROWTH = 4;  // of the limits, with each "Show more"
 
 const left = (node) => node.column * (WIDTH + COLUMN_GAP);
 const top = (node) => node.row * (HEIGHT + ROW_GAP);
+
+function setSizes(target, sizes) {
+  for (const [name, pixels] of Object.entries(sizes)) target.style.setProperty(`--${name}`, pixels);
+}
 
 // An edge that skips a column or leads back runs between two rows, so that it never passes behind a node.
 function edgePath(from, to) {
@@ -51,7 +55,8 @@ function nodeView(first, onPoint) {
     box.classList.toggle("topic", Boolean(node.isTopic));
     box.classList.toggle("summary", Boolean(node.isSummary));
     box.classList.toggle("problem", Boolean(node.attention));
-    Object.assign(box.style, { left: `${left(node)}px`, top: `${top(node)}px`, width: `${WIDTH}px`, height: `${HEIGHT}px` });
+    box.dataset.inputs = inputs.join(", ");
+    setSizes(box, { left: left(node), top: top(node), width: WIDTH, height: HEIGHT });
   }
   return { node: box, update };
 }
@@ -60,7 +65,8 @@ function flowView() {
   const paths = ["faint", "plain", "pointed"].map((style) => svg("path", { class: style }));
   const boxes = element("ul");
   const showNodes = keyedList(boxes, (node) => node.key, (node) => nodeView(node, point));
-  const drawing = element("div", { class: "flow" }, svg("svg", { "aria-hidden": "true" }, ...paths), boxes);
+  const arrows = svg("svg", { "aria-hidden": "true", preserveAspectRatio: "none" }, ...paths);
+  const drawing = element("div", { class: "flow" }, arrows, boxes);
   let edges = [];
   let pointedKey = null;
 
@@ -85,8 +91,10 @@ function flowView() {
     showNodes(nodes);
     edges = nodes.flatMap((from) => [...from.outputs].map((to) => ({ from, to })));
     drawEdges();
-    drawing.style.width = `${Math.max(...nodes.map(left)) + WIDTH}px`;
-    drawing.style.height = `${Math.max(...nodes.map(top)) + HEIGHT}px`;
+    const width = Math.max(...nodes.map(left)) + WIDTH;
+    const height = Math.max(...nodes.map(top)) + HEIGHT;
+    arrows.setAttribute("viewBox", `0 0 ${width} ${height}`);
+    setSizes(drawing, { "flow-width": width, "flow-height": height });
   }
   return { node: drawing, update };
 }

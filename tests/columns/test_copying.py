@@ -1,13 +1,16 @@
 """A copied argument converts as its original does, and shares nothing that its caller can change."""
 
 import array
+import asyncio
 import collections
 import copy
 import dataclasses
 import random
+import re
 import threading
 import types
 import uuid
+from typing import Any
 
 import numpy as np
 import pyarrow as pa
@@ -16,10 +19,12 @@ import pytest
 from starlette.datastructures import MutableHeaders
 
 import jjq
+from jjq.columns import json_checks, json_fields
 from jjq.columns.copying import copy_row, copy_rows, copy_value
 from jjq.columns.headers import check_headers
 from jjq.columns.json_fields import json_field
 from jjq.columns.rows import rows_to_columns
+from tests.support.callers import count_calls
 
 Pair = collections.namedtuple("Pair", "items")
 
@@ -78,6 +83,8 @@ SEQUENCES = [
 INTEGERS = pa.list_(pa.int64())
 FIELDS = [
     json_field("value"),
+    pa.field("value", pa.list_(json_field("item"))),
+    pa.field("value", pa.struct([json_field("items")])),
     pa.field("value", INTEGERS),
     pa.field("value", pa.list_(INTEGERS)),
     pa.field("value", pa.struct({"items": INTEGERS})),
@@ -100,15 +107,15 @@ def test_copy_converts_as_its_original_did(field):
             items = kind(chance.sample(range(100), 3))
             row = {"value": container(items)}
             expected = converted(row, field)
-            copied_row = copy_row(row)
+            copied_rows = [copy_row(row), *copy_rows([row], pa.schema([field]))]
             items[0] = -1
-            assert converted(copied_row, field) == expected, row
+            assert [converted(copied_row, field) for copied_row in copied_rows] == [expected] * 2, row
 
 
 def test_rows_of_any_class_are_copied():
     items = [1]
     rows = [container(items) for container in (Pair, Slotted, SparkRow.of)]
-    copied_rows = copy_rows(rows)
+    copied_rows = copy_rows(rows, pa.schema({"items": INTEGERS}))
     items.append(2)
     assert copied_rows == [{"items": [1]}] * 3
 
@@ -132,6 +139,38 @@ def test_dataclass_that_acts_as_a_number_is_still_one():
 def test_members_of_a_copied_set_are_converted():
     field = pa.field("value", pa.list_(pa.string()))
     assert converted(copy_row({"value": {uuid.UUID(int=1)}}), field) == [[str(uuid.UUID(int=1))]]
+
+
+@pytest.mark.parametrize("value", [Slotted([1]), Model(items=[1]), {1}], ids=lambda value: type(value).__name__)
+@pytest.mark.parametrize("kind", [pa.string(), pa.int64(), pa.map_(pa.string(), pa.int64())], ids=str)
+def test_error_names_the_class_of_the_original(value, kind):
+    with pytest.raises(jjq.SchemaMismatch) as refusal:
+        rows_to_columns([copy_row({"value": value})], pa.schema({"value": kind}))
+    with pytest.raises(jjq.SchemaMismatch) as plain_refusal:
+        rows_to_columns([{"value": value}], pa.schema({"value": kind}))
+    name = type(value).__name__
+    assert (name in refusal.value.message) >= (name in plain_refusal.value.message)
+    assert not {"ObjectFields", "dict_values", "_OrderedSet"} & set(re.findall(r"\w+", refusal.value.message))
+
+
+@pytest.mark.parametrize("row_count", [1, 3, 100])
+@pytest.mark.parametrize("is_awaited", [False, True])
+def test_each_dict_is_encoded_and_parsed_once(tmp_path, row_count, is_awaited):
+    event = dataclasses.make_dataclass("Event", [("data", dict[str, Any]), ("lines", list[dict[str, Any]])])
+    rows = [event({"n": [n]}, [{"a": {}}]) for n in range(row_count)]
+    with jjq.open(tmp_path, maintenance=False) as store:
+        topic = store.create_topic("t", schema=event)
+        with count_calls(json_fields, "_to_json") as encodings, count_calls(json_checks, "parse_object") as parses:
+            if is_awaited:
+                asyncio.run(topic.apush_many(rows))
+            else:
+                topic.push_many(rows)
+        assert parses.call_count == 0
+        assert 2 * row_count <= encodings.call_count <= 2 * (row_count + 1)  # a first row may be measured
+        assert topic.read().read_all().to_pylist()[-1] == {"data": f'{{"n":[{row_count - 1}]}}', "lines": ['{"a":{}}']}
+        with pytest.raises(jjq.SchemaMismatch) as refusal:
+            asyncio.run(topic.apush_many([*rows, event({}, [{}, "[1]"])]))
+        assert refusal.value.details["record"] == row_count
 
 
 def test_repeated_headers_and_the_order_of_a_set_are_kept():

@@ -45,16 +45,19 @@ def to_array(values: Sequence[Any], kind: pa.DataType) -> Any:
     return pa.array(values, kind)
 
 
-@dataclasses.dataclass(slots=True)
+@dataclasses.dataclass(slots=True, repr=False)
 class ObjectFields:
     """Stands for a dataclass or a pydantic model. Unlike a dict, it is no value for a map or a JSON field."""
 
     fields: Mapping[str, Any]
 
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}(...)"  # the original may hide some of its fields
+
 
 def as_mapping(value: Any) -> Mapping[Any, Any] | None:
     """Return the fields of a mapping, dataclass, pydantic model, named tuple or Spark row, or else None."""
-    if type(value) is ObjectFields:
+    if isinstance(value, ObjectFields):
         return value.fields
     kind: Any = type(value)
     if (names := _field_names(kind)) is not None:

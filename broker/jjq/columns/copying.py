@@ -12,7 +12,7 @@ import copy
 import dataclasses
 import functools
 from collections import UserList, deque
-from collections.abc import Callable, KeysView, Mapping, ValuesView
+from collections.abc import Callable, Iterator, KeysView, Mapping, ValuesView
 from datetime import date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -20,7 +20,10 @@ from types import NoneType
 from typing import Any, TypeVar, cast
 from uuid import UUID
 
+import pyarrow as pa
+
 from jjq.columns.coercion import ObjectFields, as_mapping
+from jjq.columns.json_fields import EncodedValue, encode_value, find_json_fields
 
 Value = TypeVar("Value")
 
@@ -47,11 +50,30 @@ def copy_row(row: Any) -> Any:
     return copy_value(row if fields is None else fields)
 
 
-def copy_rows(rows: Value) -> Value:
-    """`copy_row` for each element of a list or tuple."""
-    if type(rows) in (list, tuple):
-        return cast(Value, list(map(copy_row, cast(list[Any], rows))))
-    return copy_value(rows)
+def copy_rows(rows: Value, schema: pa.Schema) -> Value:
+    """`copy_row` for each element of a list or tuple. A dict in a JSON field is encoded, and its text is the copy."""
+    if type(rows) not in (list, tuple):
+        return copy_value(rows)
+    json_fields = find_json_fields(schema)
+    copy_one = functools.partial(_copy_json_row, json_fields) if json_fields else copy_row
+    return cast(Value, list(map(copy_one, cast(list[Any], rows))))
+
+
+def _copy_json_row(json_fields: Mapping[str, pa.Field], row: Any) -> Any:
+    fields = row if type(row) is dict else as_mapping(row)
+    if fields is None:
+        return copy_value(row)
+    return {name: _copy_cell(value, json_fields.get(str(name).lower())) for name, value in fields.items()}
+
+
+def _copy_cell(value: Any, json_field: pa.Field | None) -> Any:
+    if json_field is None:
+        return copy_value(value)
+    unencoded: list[Any] = []
+    with contextlib.suppress(ValueError, AttributeError):  # the call reports it
+        encoded_value = copy_value(encode_value(value, json_field.type, unencoded))
+        return encoded_value if unencoded else EncodedValue(encoded_value)
+    return copy_value(value)
 
 
 def _copy(value: Any) -> Any:
@@ -88,9 +110,24 @@ def _copy_mapping(mapping: Any) -> Any:
     return _copy_if_possible(mapping) if has_repeated_keys else copied_mapping
 
 
-def _copy_unordered(items: Any) -> ValuesView[Any]:
-    """Copies a set or a dict's values in their order, which another set might not have."""
-    return dict(enumerate(_copy_list(items))).values()
+@functools.lru_cache(1024)
+def _named(name: str, stand_in: Any) -> Any:
+    """Returns a subclass of `stand_in` with the name of the caller's class, so that errors name that class."""
+    return type(name, (stand_in,), {})
+
+
+class _OrderedSet(set[Any]):
+    """Stands for a set, with its members in their order, which another set might not have."""
+
+    def __init__(self, members: set[Any]) -> None:
+        super().__init__(members)
+        self._members = _copy_list(members)
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self._members)
+
+    def __repr__(self) -> str:
+        return "{" + ", ".join(map(repr, self._members)) + "}"
 
 
 def _copy_view(view: memoryview) -> memoryview:
@@ -102,7 +139,7 @@ def _copy_view(view: memoryview) -> memoryview:
 def _copy_object(instance: Any) -> Any:
     """Copies the fields of a dataclass or a pydantic model. Copying the object itself would run its own hooks."""
     try:
-        return ObjectFields(_copy_mapping(as_mapping(instance)))
+        return _named(type(instance).__name__, ObjectFields)(_copy_mapping(as_mapping(instance)))
     except AttributeError:  # a field is not set, which the call then reports
         return instance
 
@@ -130,8 +167,8 @@ _COPIERS: dict[type, Callable[[Any], Any]] = {
     tuple: _copy_tuple,
     deque: lambda items: deque(_copy_list(items)),
     UserList: lambda items: UserList(_copy_list(items)),
-    set: _copy_unordered,
-    ValuesView: _copy_unordered,
+    set: lambda members: _named(type(members).__name__, _OrderedSet)(members),
+    ValuesView: lambda values: dict(enumerate(_copy_list(values))).values(),
     KeysView: lambda keys: dict.fromkeys(keys).keys(),
     memoryview: _copy_view,
     bytearray: bytearray,

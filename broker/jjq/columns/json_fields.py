@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import pyarrow as pa
@@ -15,7 +16,14 @@ from jjq.base.checks import short_repr
 from jjq.columns.coercion import as_mapping, to_array
 
 _MARKER = b"jjq.json"
-_encode = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode
+_encode = json.JSONEncoder(ensure_ascii=False, check_circular=False, allow_nan=False, separators=(",", ":")).encode
+
+
+@dataclass(slots=True)
+class EncodedValue:
+    """A result of `encode_value` that has nothing left to encode or check."""
+
+    value: Any
 
 
 def json_field(name: str) -> pa.Field:
@@ -37,21 +45,25 @@ def json_column_names(schema: pa.Schema) -> tuple[str, ...]:
     return tuple(field.name for field in schema if has_json(field))
 
 
-def to_column(values: Sequence[Any], field: pa.Field) -> Any:
-    """Convert values as `to_array` does, and encode the dicts in JSON fields."""
+def to_column(values: Sequence[Any], field: pa.Field, unencoded: list[Any] | None = None) -> Any:
+    """Convert values as `to_array` does, and encode the dicts in JSON fields.
+
+    Any other values in JSON fields are added to `unencoded`. If there are none, all the text is known to be objects.
+    """
     kind = field.type
     if has_json(field):
-        values = [_encode_value(value, kind) for value in values]
+        unencoded = [] if unencoded is None else unencoded
+        values = [encode_value(value, kind, unencoded) for value in values]
     return to_array(values, kind)
 
 
-def encode_fields(row: Mapping[Any, Any], json_fields: Mapping[str, pa.Field]) -> dict[Any, Any]:
+def encode_fields(row: Any, json_fields: Mapping[str, pa.Field], unencoded: list[Any]) -> dict[Any, Any]:
     """Copy a row or struct with JSON text in place of dicts. `json_fields` is from `find_json_fields`."""
     encoded_row = dict(row)
     for name, value in row.items():
         field = json_fields.get(str(name).lower())
         if field is not None:
-            encoded_row[name] = _encode_value(value, field.type)
+            encoded_row[name] = encode_value(value, field.type, unencoded)
     return encoded_row
 
 
@@ -60,19 +72,23 @@ def find_json_fields(fields: Iterable[pa.Field]) -> dict[str, pa.Field]:
     return {field.name.lower(): field for field in fields if has_json(field)}
 
 
-def _encode_value(value: Any, kind: pa.DataType) -> Any:
+def encode_value(value: Any, kind: pa.DataType, unencoded: list[Any]) -> Any:
     """Encode the value of a field that has JSON. A value of the wrong shape is left for `to_array` to refuse."""
+    if type(value) is EncodedValue:
+        return value.value
     if pa.types.is_string(kind) and isinstance(value, Mapping):
         return _to_json(dict(value))
     if pa.types.is_list(kind) and isinstance(value, list | tuple):
-        return [_encode_value(item, kind.value_type) for item in value]
+        return [encode_value(item, kind.value_type, unencoded) for item in value]
     if pa.types.is_map(kind) and isinstance(value, Mapping):
-        return {key: _encode_value(item, kind.item_type) for key, item in value.items()}
+        return {key: encode_value(item, kind.item_type, unencoded) for key, item in value.items()}
     if pa.types.is_struct(kind):
         is_positional = type(value) is tuple and len(value) == kind.num_fields
         row = dict(zip(kind.names, value, strict=True)) if is_positional else as_mapping(value)
         if row is not None:
-            return encode_fields(row, find_json_fields(kind))
+            return encode_fields(row, find_json_fields(kind), unencoded)
+    if value is not None:
+        unencoded.append(value)
     return value
 
 

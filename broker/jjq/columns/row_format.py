@@ -101,35 +101,33 @@ class RowFormat:
 
     @cached_property
     def _check(self) -> Callable[[Any], tuple[CheckedRow, int]]:
-        check = _compile(tuple(self.schema), self.key_format is not None)
-        json_fields = find_json_fields(self.schema)
-        if not json_fields:
-            return check
-        return lambda row: check(encode_fields(row, json_fields))
+        return _compile(tuple(self.schema), self.key_format is not None)
+
+    @cached_property
+    def _json_fields(self) -> dict[str, pa.Field]:
+        return find_json_fields(self.schema)
 
     def check(self, row: Any) -> tuple[CheckedRow, int]:
         """Validates a row, and returns its values in column order and an upper bound on its size in bytes.
 
         The values are copies, and are certain to convert to Arrow. Raises SchemaMismatch.
         """
-        checked_row = self.check_types(row)
-        if self.json_names:
-            # The text of a dict is known to be an object.
-            names = [name for name in self.json_names if not self._has_dict(row, name)]
-            if names:
-                check_json_row(checked_row[0], self.schema, names)
+        unencoded: list[Any] = []
+        checked_row = self.check_types(row, unencoded)
+        if unencoded:
+            check_json_row(checked_row[0], self.schema, self.json_names)
         return checked_row
 
-    def _has_dict(self, row: Any, name: str) -> bool:
-        return type(row) is dict and type(row.get(name)) is dict and pa.types.is_string(self.types[name])
-
-    def check_types(self, row: Any) -> tuple[CheckedRow, int]:
-        """Does the same as `check`, but accepts any text in a JSON field."""
+    def check_types(self, row: Any, unencoded: list[Any] | None = None) -> tuple[CheckedRow, int]:
+        """Does the same as `check`, but accepts any text in a JSON field. `unencoded` is as in `to_column`."""
         try:
-            return self._check(row if type(row) is dict else as_mapping(row))
+            fields = row if type(row) is dict else as_mapping(row)
+            if self._json_fields:
+                fields = encode_fields(fields, self._json_fields, [] if unencoded is None else unencoded)
+            return self._check(fields)
         except CONVERSION_ERRORS:
             pass  # the general conversion accepts the row or explains the problem
-        columns = convert_rows([row], self.schema)
+        columns = convert_rows([row], self.schema, unencoded)
         # Keep floats unrounded, because a newer schema may have widened their column to double.
         exact_columns = convert_rows([row], self._unrounded_schema) if self.has_float32 else columns
         if self.key_format is not None:

@@ -38,13 +38,15 @@ def rows_to_table(rows: Sequence[Any], schema: pa.Schema) -> pa.Table:
 
 def rows_to_columns(rows: Sequence[Any], schema: pa.Schema) -> list[Any]:
     """Convert pushed rows to one array for each column of the schema, and check the text in their JSON fields."""
-    columns = convert_rows(rows, schema)
-    check_json_columns(columns, schema)
+    unencoded: list[Any] = []
+    columns = convert_rows(rows, schema, unencoded)
+    if unencoded or (rows and type(rows[0]) is JsonRow):
+        check_json_columns(columns, schema)
     return columns
 
 
-def convert_rows(rows: Sequence[Any], schema: pa.Schema) -> list[Any]:
-    """Convert rows to one array for each column of the schema. Columns too large for one array are chunked."""
+def convert_rows(rows: Sequence[Any], schema: pa.Schema, unencoded: list[Any] | None = None) -> list[Any]:
+    """Convert rows to one array for each column of the schema, with `to_column`. Very large columns are chunked."""
     if rows and type(rows[0]) is JsonRow:
         if (json_columns := columns_from_json(rows, schema)) is not None:
             return json_columns
@@ -52,7 +54,7 @@ def convert_rows(rows: Sequence[Any], schema: pa.Schema) -> list[Any]:
     columns = []
     for field, values in zip(schema, _transpose(rows, schema), strict=True):
         try:
-            columns.append(to_column(values, field))
+            columns.append(to_column(values, field, unencoded))
         except CONVERSION_ERRORS as error:
             i = _first_invalid_index(values, field)
             null_hint = Hint("use None for null", cli="use null instead", http="use null instead")

@@ -1,6 +1,8 @@
 """Large JSON bodies are charged what parsing them costs, and text columns are not parsed at all."""
 
+import contextlib
 import json
+import threading
 import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -11,9 +13,10 @@ import pytest
 import jjq
 from jjq.columns.json_rows import JsonRow
 from jjq.columns.rows import rows_to_table
+from jjq.server.http.routes import push as push_routes
 from jjq.server.memory import RequestMemory
 from jjq.server.operations import large_json_rows
-from jjq.server.operations.json_memory import parsing_bytes, splitting_bytes
+from jjq.server.operations.json_memory import ParsingBudget, parsing_bytes, splitting_bytes
 from jjq.server.operations.large_json_rows import to_json_row
 from tests.support.http import RunningServer
 from tests.support.kafka import until
@@ -31,6 +34,22 @@ def peak_bytes_of(call):
         return tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
+
+
+@contextlib.contextmanager
+def parsing_blocked(monkeypatch):
+    """Make pushes of lines wait after they have been admitted."""
+    release = threading.Event()
+    push = push_routes._push_lines
+    monkeypatch.setattr(push_routes, "_push_lines", lambda *arguments: release.wait() and push(*arguments))
+    try:
+        yield
+    finally:
+        release.set()
+
+
+def push_lines(server, topic):
+    return server.client.post(f"/api/topics/{topic}/records", content=b"{}\n" * 30_000, headers={"content-type": LINES})
 
 
 def convert(row):
@@ -53,20 +72,32 @@ def convert(row):
     ids=["lines", "document", "value", "deletes", "pub", "mpub"],
 )
 def test_push_waits_if_its_parsed_body_exceeds_the_budget(serve, monkeypatch, path, media_type, body):
-    budget = RequestMemory(1 << 20)
-    monkeypatch.setattr("jjq.server.auth.guard.RequestMemory", lambda _: budget)
+    budget = ParsingBudget(1 << 20)
+    monkeypatch.setattr("jjq.server.http.state.ParsingBudget", lambda _: budget)
     server = serve("small")
     topic = server.store.create_topic("t", schema=SCHEMA, key="id")
     with ThreadPoolExecutor() as pool:
-        with budget.new_reservation() as overdrawer:
-            overdrawer.grow(2 * budget.limit)
-            overdrawer.admit()
-            overdrawer.grow(-2 * budget.limit)  # the body itself now fits
+        with parsing_blocked(monkeypatch):
+            first_push = pool.submit(push_lines, server, "first")
+            until(lambda: budget.used_bytes > 1 << 20)
             push = pool.submit(server.client.post, path, content=body, headers={"content-type": media_type})
             until(lambda: budget.waiting_count or push.done())
             assert topic.read().read_all().num_rows == 0
-        assert push.result().status_code == 200
+        assert (first_push.result().status_code, push.result().status_code) == (200, 200)
     until(lambda: budget.used_bytes == 0)
+
+
+def test_upload_does_not_wait_for_the_parsing_of_others(serve, monkeypatch):
+    memory = RequestMemory(1 << 20)
+    monkeypatch.setattr("jjq.server.auth.guard.RequestMemory", lambda _: memory)
+    server = serve("small")
+    with ThreadPoolExecutor() as pool:
+        with parsing_blocked(monkeypatch):
+            pushes = [pool.submit(push_lines, server, "rows") for _ in range(3)]
+            until(lambda: "jjq_request_memory_waiting 2" in server.client.get("/metrics").text)
+            assert memory.shortage_s() == 0  # so no client counts as too slow
+            assert server.client.post("/api/topics/photos/value", content=bytes(200_000)).status_code == 200
+        assert [push.result().status_code for push in pushes] == [200] * 3
 
 
 @pytest.mark.parametrize(

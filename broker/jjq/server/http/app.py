@@ -127,7 +127,7 @@ class App:
                 counters.begin(operation_id)
             request = Request(self._state, operation, scope, receive, send_response)
             work_kind.set(_WORK_BY_ACTION.get(operation.action, WorkKind.OTHER))
-            with request.memory:
+            with request.resources:
                 response = await self._run_handler(request, path_values)
             if rows := request.omitted_base_rows:
                 extra_headers += [

@@ -124,9 +124,11 @@ class Scrape(Collector):
         yield from ProcessMetrics().collect()
         yield from child_metrics()
         yield from _families("jjq_http", _HTTP, [self.state.broker_stats()])
-        memory = self.state.guard.memory
-        yield metric_family("jjq_request_memory_bytes", "Size of the requests in progress.", {(): memory.used_bytes})
-        yield metric_family("jjq_request_memory_waiting", "Requests that wait for memory.", {(): memory.waiting_count})
+        budgets = self.state.guard.memory, self.state.parsing_budget
+        used_bytes = sum(budget.used_bytes for budget in budgets)
+        waiting_count = sum(budget.waiting_count for budget in budgets)
+        yield metric_family("jjq_request_memory_bytes", "Size of the requests in progress.", {(): used_bytes})
+        yield metric_family("jjq_request_memory_waiting", "Requests that wait for memory.", {(): waiting_count})
         counters = {"http": self.state.counters} | {name: peer.requests for name, peer in self.state.peers.items()}
         for protocol in PROTOCOLS:
             if (requests := counters.get(protocol.name)) is not None:

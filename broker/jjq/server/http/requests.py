@@ -67,7 +67,8 @@ class Request:
         self.headers: Mapping[str, str] = _decode_headers(scope)
         self.arguments: dict[str, Any] = {}
         self.caller = Caller("nobody")
-        self.memory = state.guard.memory.new_reservation()  # until the handler returns
+        self.resources = contextlib.ExitStack()  # released when the handler returns
+        self.memory = self.resources.enter_context(state.guard.memory.new_reservation())
         self.omitted_base_rows = 0  # reported in a response header
         self._ticket: str | None = None
 
@@ -246,9 +247,10 @@ class Request:
         await self.memory.admit_async()
 
     async def use_parsing_memory(self, size: int) -> None:
-        """Like `use_memory`, for bytes that will not be written, and so do not make the request a large write."""
-        self.memory.grow(size)
-        await self.memory.admit_async()
+        """Wait until the body may be parsed into this many bytes. Call it once, after reading the whole body."""
+        if size:
+            await self.state.parsing_budget.acquire(size)
+            self.resources.callback(self.state.parsing_budget.release, size)
 
     def chunks(self, limit: int) -> AsyncIterator[bytes]:
         """Iterate over an uncompressed body as it arrives."""

@@ -24,6 +24,7 @@ from jjq.server.http.health import HealthChecker
 from jjq.server.http.routing import Operation
 from jjq.server.http.shared_call import SharedCall
 from jjq.server.operations.internals import cluster_of, new_shared_calls, reaches_bucket, store_id
+from jjq.server.operations.json_memory import ParsingBudget
 from jjq.server.operations.messages import value_of
 from jjq.server.operations.topics import TopicHandles
 from jjq.server.protocols import PROTOCOLS, ProtocolServer
@@ -60,6 +61,7 @@ class HttpState:
         self.health = HealthChecker(store)
         self.stopping = asyncio.Event()
         self.slow_request_slots = asyncio.Semaphore(_MAX_SLOW_REQUESTS)  # slow requests must not occupy every worker
+        self.parsing_budget = ParsingBudget(guard.memory.limit)
         self.topics = TopicHandles(self._open)
         self.push = self.topics.push
         self.cached_topic = self.topics.get

@@ -61,7 +61,7 @@ def test_without_memory_responses_are_short_and_large_records_wait(broker):
         assert 0 < len(wire.fetch("t", 0).records) <= SMALL_BYTES
         assert advance(wire, [500], MIB) == [500]
         assert wire.produce("t", batch([bytes(200_000)])).base_offset == 501
-        wire.send("Fetch", **fields([501], MIB, max_wait_ms=60_000))
+        wire.send("Fetch", **fields([501], MIB, max_wait_ms=60_000, min_bytes=1))
     assert len(records_in(wire.receive().responses[0].partitions[0].records)) == 1
 
 

@@ -155,6 +155,20 @@ def test_steady_records_wake_no_task_and_decode_no_fetch(broker, sync):
     assert (decodes.call_count, task_sleeps.call_count) == (0, 0)
 
 
+@pytest.mark.usefixtures("steady")
+def test_large_fetch_waits_on_the_live_path_without_its_memory(broker, live_answers, monkeypatch):
+    monkeypatch.setattr("jjq.server.memory.SMALL_BYTES", 100)
+    monkeypatch.setattr("jjq.server.kafka.parked_fetch.SMALL_BYTES", 100)
+    topic = broker.broker._store.create_topic("t", partitions=160, sync="none")  # too many for an unbuffered request
+    consumer = Consumer(broker)
+    live_answers.clear()
+    consumer.send(LONG_MS)
+    await_parked(broker)
+    assert sum(connection.memory.size for connection in server_of(broker)._sessions) < 100
+    topic.push(b"x", partition=159)
+    assert (consumer.values(), len(live_answers)) == ([b"x"], 1)
+
+
 def test_responses_keep_their_order_around_a_parked_fetch(broker):
     topic = broker.broker._store.create_topic("t")
     broker.store.create_topic("u")

@@ -267,7 +267,7 @@ def test_topic_that_is_replaced_at_once_gets_a_new_epoch(broker, monkeypatch, by
     broker.store.create_topic("t").push(b"old")
     epoch = wire.epoch("t")
     if by == "fetch":
-        assert len(records_in(wire.fetch("t", 0, max_wait_ms=60_000).records)) == 1
+        assert len(records_in(wire.fetch("t", 0, max_wait_ms=60_000, min_bytes=1).records)) == 1
     else:
         asked = [{"name": "t", "partitions": [{"partition_index": 0, "timestamp": -1}]}]
         assert wire.call("ListOffsets", topics=asked).topics[0].partitions[0].offset == 1

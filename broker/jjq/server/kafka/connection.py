@@ -272,14 +272,14 @@ class KafkaConnection(asyncio.Protocol):
     async def _answer_requests(self, session: KafkaSession, direct: DirectRequests) -> bool:
         """Begin at least one request of the frames. Returns False if it was abandoned because the connection is closing."""
         frames = self._frames
-        if self._start_direct(direct):
-            await asyncio.sleep(0)  # other connections need their turn
-            return True
         may_wait = session.may_wait(frames[0])
         # A request such as Fetch can wait for as long as its client likes. Release its frame's memory first, so that
         # the wait does not keep the memory budget overdrawn.
         if may_wait:
             self.memory.settle(len(self._input) + self._taken_bytes - len(frames[0]))
+        if self._start_direct(direct):
+            await asyncio.sleep(0)  # other connections need their turn
+            return True
         return await self._run_step(session, functools.partial(session.step, frames, self), may_wait)
 
     async def _run_step(self, session: KafkaSession, step: Step, may_wait: bool) -> bool:

@@ -35,6 +35,7 @@ from jjq.server.operations.internals import (
     stabilize_offsets,
     store_time_us,
 )
+from jjq.server.operations.internals import read as read_partitions
 from jjq.server.operations.limits import RESPONSE_BYTES
 
 _MIN_RECORD_BYTES = 8
@@ -55,10 +56,12 @@ class _PartitionCursor:
     topic_name: str
     partition: int
     epoch: int
+    asked_offset: int
     offset: int
     free_bytes: int
     reply: Reply
     chunks: list[Buffer] = field(default_factory=list)
+    start: FetchPosition | None = None  # before the chunks
     has_failed: bool = False
     is_moved: bool = False  # a correction has moved `offset`, and no chunk tells the client so
     current_epoch: int = -1
@@ -88,12 +91,19 @@ class _PendingFetch:
         for topic in body.topics:
             replies = [{"partition_index": partition.partition, "high_watermark": -1} for partition in topic.partitions]
             self._replies.append({"topic": topic.topic, "partitions": replies})
-            self._cursors += [
-                _PartitionCursor(
-                    topic.topic, p.partition, p.current_leader_epoch, p.fetch_offset, p.partition_max_bytes, reply
+            for query, reply in zip(topic.partitions, replies, strict=True):
+                offset = query.fetch_offset
+                self._cursors.append(
+                    _PartitionCursor(
+                        topic.topic,
+                        query.partition,
+                        query.current_leader_epoch,
+                        offset,
+                        offset,
+                        query.partition_max_bytes,
+                        reply,
+                    )
                 )
-                for p, reply in zip(topic.partitions, replies, strict=True)
-            ]
         # Serve the partition that has waited longest first, because only a response's first record may have any size.
         client.fetch_count += 1
         self._cursors.sort(key=self._last_fetch_number)
@@ -104,6 +114,49 @@ class _PendingFetch:
 
     def poll(self, wait: Wait) -> bool:
         """Read the records that have arrived, and return whether the response is due.
+
+        Before the response, it reads the records of earlier polls again if they may have been changed or removed.
+        """
+        starts = [(cursor, cursor.start) for cursor in self._cursors if cursor.start is not None]
+        is_due = self._collect_records(wait)
+        if starts and (is_due or wait.is_last) and not self._are_unchanged(starts):
+            for cursor, start in starts:
+                self._discard_records(cursor, start)
+            return self._collect_records(wait)
+        return is_due
+
+    def _are_unchanged(self, starts: list[tuple[_PartitionCursor, FetchPosition]]) -> bool:
+        """Ask the store whether the records from these positions on are intact. A redaction changes a topic's row."""
+        try:
+            topics = internals(self._client.state.store).topics_named({cursor.topic_name for cursor, _ in starts})
+            topics_by_name = {topic.name: topic.stay() for topic in topics}
+            requests = []
+            for cursor, start in starts:
+                topic = topics_by_name.get(cursor.topic_name)
+                if cursor.has_failed or topic is None or topic.row != start.row:
+                    return False
+                requests.append(PartitionRequest(topic, cursor.partition, start.offset, start.lineage, 0, 1, True))
+            return all(partition_read.find_loss() is None for partition_read in read_partitions(requests))
+        except JjqError:
+            return False
+
+    def _discard_records(self, cursor: _PartitionCursor, start: FetchPosition) -> None:
+        size = sum(map(len, cursor.chunks))
+        self._client.responses.grow(-size)
+        self._response_bytes -= size
+        self._free_bytes += size
+        self._has_more = False
+        cursor.free_bytes += size
+        cursor.chunks = []
+        cursor.start = None
+        cursor.offset = start.offset
+        cursor.is_moved = start.offset != cursor.asked_offset
+        cursor.has_failed = False
+        self._client.fetch_positions[cursor.topic_name, cursor.partition] = start
+        self._client.state.forget_topic(cursor.topic_name)
+
+    def _collect_records(self, wait: Wait) -> bool:
+        """Add the records that have arrived to the response, and return whether it is due.
 
         A new topic's records are withheld until the second of its creation ends, because a topic that replaced it
         within that second would get the same leader epoch.
@@ -347,6 +400,7 @@ class _PendingFetch:
         self, cursor: _PartitionCursor, read: PartitionRead, chunks: list[Buffer], record_count: int, end_offset: int
     ) -> None:
         size = sum(map(len, chunks))
+        cursor.start = cursor.start or self._client.fetch_positions[cursor.topic_name, cursor.partition]
         cursor.chunks += chunks
         cursor.offset = end_offset
         cursor.free_bytes = cursor.free_bytes - size
@@ -409,7 +463,7 @@ async def fetch(client: Client, request: Request) -> Reply:
     """
     if request.body.session_id:
         return {"error_code": Code.FETCH_SESSION_ID_NOT_FOUND}
-    wait_s = min(request.body.max_wait_ms / 1000, MAX_WAIT_S)
+    wait_s = min(request.body.max_wait_ms / 1000, MAX_WAIT_S) if request.body.min_bytes > 0 else 0
     if wait_s > 0:  # it may already have waited as a live fetch
         wait_s -= time.monotonic() - client.request_started_at
     with internals(client.state.store).waiting_read(wait_s) as waiting_read, contextlib.ExitStack() as cleanup:

@@ -169,7 +169,7 @@ class LivePlan:
         """
         request = decode(frame)
         body = request.body
-        if body.session_id or body.max_wait_ms <= 0:
+        if body.session_id or body.max_wait_ms <= 0 or body.min_bytes <= 0:
             return None
         if self._settings is not None and not frame.startswith(self._settings.api):
             self.forget()
@@ -186,8 +186,9 @@ class LivePlan:
                 at += layout.query_size
                 self._topics[topic.encoded_name] = topic
         head = frame[_SETTINGS_AT:head_end]
-        min_bytes = max(body.min_bytes, 1)
-        self._settings = _Settings(frame[:4], head, frame[at:], layout, body.max_wait_ms, min_bytes, body.max_bytes)
+        self._settings = _Settings(
+            frame[:4], head, frame[at:], layout, body.max_wait_ms, body.min_bytes, body.max_bytes
+        )
         return self.recognise(frame)
 
     def _learn_partition(self, topic: _LiveTopic, query: Any, encoded_query: bytes) -> bool:

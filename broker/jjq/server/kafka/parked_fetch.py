@@ -24,6 +24,7 @@ from jjq.system.notification import Listener
 
 MAX_WAIT_S = 60.0
 _KEEP_TAILING_S = 10.0  # Java's client omits partitions from some fetches, so they are tailed for this long
+_MAX_QUERY_BYTES = 300  # of one partition in a request, with its topic's name
 _TIMER_S = 0.002  # an event loop's timers count milliseconds, so they can fire this early
 
 
@@ -52,7 +53,6 @@ class ParkedFetch:
         self._listener: Listener | None = None
         self._tailed_keys: frozenset[tuple[str, int]] = frozenset()
         self._tail_until = 0.0
-        self._recognise_until = 0.0
         self._request: LiveRequest | None = None
         self._started_at = 0.0
         self._deadline = 0.0
@@ -71,14 +71,16 @@ class ParkedFetch:
 
     def start(self, frame: bytes, now: float) -> bool:
         """Begin to answer a fetch. Returns False if it needs the general path. Raises ProtocolError."""
-        if not self._client.is_live or len(frame) > SMALL_BYTES:
+        # A larger frame has partitions without a position, so it is not worth decoding on the event loop.
+        max_frame_bytes = SMALL_BYTES + _MAX_QUERY_BYTES * len(self._client.fetch_positions)
+        if not self._client.is_live or len(frame) > max_frame_bytes:
             return False
-        request = self._plan.recognise(frame) if now < self._recognise_until else None
-        new_keys = None
+        known_request = self._plan.recognise(frame)
+        request = known_request or self._plan.learn(frame)
         if request is None:
-            request = self._plan.learn(frame)
-            if request is None:
-                return False
+            return False
+        new_keys = None
+        if known_request is None or now > self._tail_until:
             new_keys = self._choose_tailed_keys(request, now)
         try:
             self._slots.acquire()
@@ -112,7 +114,6 @@ class ParkedFetch:
             self._tail_until = now + _KEEP_TAILING_S
         else:
             keys |= self._tailed_keys
-        self._recognise_until = self._tail_until
         if self._listener is not None and keys == self._tailed_keys:
             return None
         if may_shrink:

@@ -1,5 +1,6 @@
 """Wherever a call takes a list, a frame, series or array of one column stands for its values."""
 
+import tracemalloc
 from datetime import UTC, datetime
 
 import duckdb
@@ -71,6 +72,39 @@ def test_missing_values_of_pandas_are_null(store, users):
     ids = pd.DataFrame({"id": pd.array([1, None], "Int64")})
     assert users.count(where="id IN ?", params=[ids]) == 1
     assert store.delete_rows("users", "id NOT IN ?", params=[ids]) == 0
+
+
+@pytest.mark.embedded
+@pytest.mark.parametrize("column", ["id", "email"])
+def test_nan_of_pandas_is_null_as_in_the_topic_that_it_was_read_from(store, users, column):
+    orders = store.create_topic("orders", schema=users.schema)
+    orders.push_many([{"id": 1, "email": "b"}, {}])
+    frame = orders.to_pandas(columns=[column])
+    for values in (frame, frame[column], pd.Index(frame[column]), frame[column].astype("category").array):
+        assert users.count(where=f"{column} IN ?", params=[values]) == 1
+        assert users.count(where=f"{column} NOT IN ?", params=[values]) == 0
+        assert store.sql(f"SELECT count(*) FROM users WHERE {column} IN ?", [values]).fetchall() == [(1,)]
+
+
+@pytest.mark.embedded
+def test_nan_in_an_arrow_column_of_pandas_stays_a_number(store):
+    topic = store.create_topic("t", schema={"x": float})
+    topic.push({"x": float("nan")})
+    numbers = pd.Series(pd.arrays.ArrowExtensionArray(pa.array([float("nan")])))
+    assert topic.count(where="x IN ?", params=[numbers]) == 1
+
+
+@pytest.mark.embedded
+def test_list_that_is_too_long_is_refused_before_it_is_converted(users):
+    numbers = np.arange(1000, 1_002_000)
+    for values in [*(form({"id": numbers}) for form in FRAMES[:4]), *(form(numbers) for form in SERIES), range(10**12)]:
+        tracemalloc.start()
+        try:
+            with pytest.raises(jjq.InvalidArgument):
+                users.count(where="id IN ?", params=[values])
+            assert tracemalloc.get_traced_memory()[1] < numbers.nbytes
+        finally:
+            tracemalloc.stop()
 
 
 @pytest.mark.embedded

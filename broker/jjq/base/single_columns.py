@@ -6,7 +6,7 @@ batches. The libraries are recognised without importing them.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Any
 
 from jjq.errors import InvalidArgument
@@ -24,6 +24,13 @@ def is_instance_of(data: object, package: str, *class_names: str) -> bool:
     return any(
         cls.__name__ in class_names and cls.__module__.partition(".")[0] == package for cls in type(data).__mro__
     )
+
+
+def known_length(data: Any) -> int:
+    """Return the number of values in a collection, frame or array, or 0 if only reading them would tell."""
+    if not (isinstance(data, Collection) or is_instance_of(data, "pyarrow", "Array", "ChunkedArray", "_Tabular")):
+        return 0  # the length of a DuckDB relation would run its query, and could use up its source
+    return 0 if isinstance(data, (str, bytes)) or getattr(data, "ndim", 1) == 0 else len(data)
 
 
 def unwrap_column(data: Any, expectation: str) -> Any:
@@ -71,7 +78,11 @@ def _check_width(column_count: int, expectation: str) -> None:
 
 
 def _pandas_values(series: Any) -> list[Any]:
-    return [None if type(value).__name__ in ("NAType", "NaTType") else value for value in series.tolist()]
+    """Return the values, with None for each that pandas takes as missing, as in a pushed frame."""
+    values = series.tolist()
+    if is_instance_of(series, "pandas", "MultiIndex"):  # its values are tuples
+        return list(values)
+    return [None if is_missing else value for value, is_missing in zip(values, series.isna().tolist(), strict=True)]
 
 
 def _polars_values(series: Any) -> list[Any]:

@@ -17,7 +17,7 @@ from uuid import UUID
 import pyarrow as pa
 
 from jjq.base.checks import check_list, counted, short_repr
-from jjq.base.single_columns import is_instance_of
+from jjq.base.single_columns import is_instance_of, known_length
 from jjq.classes.annotations import is_path_or_url
 from jjq.columns.schema import MAX_DIGITS
 from jjq.errors import InvalidArgument
@@ -61,6 +61,7 @@ def bind(where: Where | None, params: Params) -> Where | None:
                 )
             unused_names.pop(name, None)
             if follows_in:
+                check_count(count_values(value_lists) + known_length(values[name]))  # before it is converted
                 # An iterator can be read only once, but its name may be used again.
                 values[name] = items = check_list(
                     values[name], object, f"parameter {name} follows IN, so it must be a list"

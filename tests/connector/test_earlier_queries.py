@@ -141,3 +141,17 @@ def test_broker_shows_a_querys_sources_only_to_their_readers(job, request):
     assert describe(loader_token) == ("job", [], [])
     with pytest.raises(jjq.Forbidden):
         describe(reader_token)
+
+
+@pytest.mark.embedded
+def test_broker_hides_the_writers_from_before_a_rename(job, request):
+    job.copy(1)
+    job.store.rename_topic("out", "news")
+    tokens = TokenFile(job.store.path / "tokens.json")
+    loader_token, _ = tokens.create("loader", write=("news",))
+    owner_token, _ = tokens.create("owner", read=("*",), write=("news",))
+    address = request.getfixturevalue("broker")["broker"]
+    for token, writer in ((loader_token, ""), (owner_token, "job")):
+        with jjq.connect(address, token=token) as remote:
+            queries = remote.backend.writer_positions().table_queries(remote.topic("news").id)
+        assert [query.writer for query in queries] == [writer]

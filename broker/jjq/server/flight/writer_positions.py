@@ -9,6 +9,7 @@ from jjq.base.checks import check_list
 from jjq.history.queries import ReadTopic
 from jjq.model import check_name
 from jjq.server.flight.actions import FlightCall, action
+from jjq.server.operations import rights
 from jjq.server.operations.internals import writer_positions
 
 
@@ -49,11 +50,18 @@ def subscriber_owners(call: FlightCall, subscribers: Any, query_id: Any = None) 
 
 @action
 def table_queries(call: FlightCall, topic_id: Any) -> list[dict[str, Any]]:
-    """List the streaming queries of a table. A caller that may not read a query's sources learns nothing of them."""
+    """List the streaming queries of a table. A caller that may not read a query's sources learns nothing of them.
+
+    As in `versions`, a writer from before a rename has no name for a caller that may not read every topic.
+    """
     topic = call.refreshed_topic("commit", topic_id)
+    queries = writer_positions(call.store).table_queries(topic.id)
+    shown_from = rights.writers_shown_from(call.caller, topic) if queries else 0
     descriptions = []
-    for query in writer_positions(call.store).table_queries(topic.id):
+    for query in queries:
         fields = query._asdict()
+        if query.committed_at < shown_from:
+            fields |= {"writer": "", "can_resume": False, "subscribers": [], "application_id": None}
         if query.sources is not None:
             fields["sources"] = _encode_readable(call, query.sources)
         if not query.sources or len(fields["sources"]) < len(query.sources):

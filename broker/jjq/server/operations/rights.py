@@ -129,6 +129,14 @@ def visible_versions(store: Store, caller: Caller, topic: Topic, versions: list[
     ]
 
 
+def writers_shown_from(caller: Caller, topic: Topic) -> int:
+    """Return the time from which a caller may see a table's writers, whose names can have a former topic name."""
+    if caller.can(PERMISSION_FOR["read"], None):
+        return 0
+    renames = (version for version in topic.versions(up_to=ANY_VERSION) if version.operation == "rename")
+    return max((version.timestamp for version in renames), default=0)
+
+
 def revert_topic(store: Store, caller: Caller, name: Any, force: Any) -> Topic:
     """Call `Store.revert_topic`, for a caller that has been authorized on the current name."""
     return internals(store).revert_topic(

@@ -226,7 +226,10 @@ class Database:
                     connection.rollback()
         finally:
             try:
-                loan.pool.putconn(connection)
+                if loan.pool.has_leaked:  # the interrupt may also have left one of that pool's locks held
+                    connection.close()
+                else:
+                    loan.pool.putconn(connection)
                 loan.pool = None
             finally:
                 loan.write_off()

@@ -7,6 +7,7 @@ for a part of the sender's ID, and so check the whole topic.
 from __future__ import annotations
 
 import contextlib
+import queue
 import select
 import socket
 import threading
@@ -78,7 +79,7 @@ class Notifications:
         self._send_mutex = threading.Lock()
         self._listeners: weakref.WeakSet[DatabaseListener] = weakref.WeakSet()
         self._pending_subjects: dict[str, set[int] | None] = {}
-        self._has_pending = threading.Event()
+        self._wakeups = queue.SimpleQueue[None]()  # Ctrl-C in `Event.set` could leave that event locked
         self._is_sending = self._is_receiving = False
         self._locks: weakref.WeakSet[QueuedWatchLock] = weakref.WeakSet()
         self._changed_locks: set[QueuedWatchLock] = set()  # keeps a closed lock until it has left its queue
@@ -101,7 +102,7 @@ class Notifications:
         """
         with self._mutex:
             if not self._pending_subjects:
-                self._has_pending.set()
+                self._wakeups.put(None)
             pending_partitions = self._pending_subjects.setdefault(subject, set())
             if (
                 pending_partitions is None
@@ -121,7 +122,8 @@ class Notifications:
 
     def _send(self) -> None:
         while True:
-            self._has_pending.wait(_IDLE_S)
+            with contextlib.suppress(queue.Empty):
+                self._wakeups.get(timeout=_IDLE_S)
             with self._mutex:
                 if not self._pending_subjects:
                     self._is_sending = False
@@ -134,7 +136,6 @@ class Notifications:
             with self._mutex:
                 subjects = self._pending_subjects
                 self._pending_subjects = {}
-                self._has_pending.clear()
             if payloads := [_build_payload(self._sender_id, *announcement) for announcement in subjects.items()]:
                 self._driver.rows("notify", channel=self._channel, payloads=payloads)
 
@@ -267,7 +268,7 @@ class Notifications:
 
     def close(self) -> None:
         self._flush()
-        self._has_pending.set()
+        self._wakeups.put(None)
         self._interrupt()
 
 

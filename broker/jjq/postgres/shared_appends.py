@@ -7,6 +7,7 @@ waits for the lock or gets the error by itself. Receipts make this repetition sa
 
 from __future__ import annotations
 
+import contextlib
 import json
 import threading
 import time
@@ -36,26 +37,28 @@ class _TopicRequest:
 
 
 class _ExpiringLock:
-    """A lock that the next thread takes over once it has been held for `_WAIT_S`."""
+    """A lock that the next thread takes over once it has been held for `_WAIT_S`. Every wait for it has that limit.
+
+    It only groups statements, so two holders do no harm. Neither does a holder that Ctrl-C keeps from releasing it.
+    """
 
     def __init__(self) -> None:
-        self._released = threading.Condition()
+        self._lock = threading.Lock()
         self._holder: int | None = None
         self._expires_at = 0.0
 
     def locked(self) -> bool:
-        return self._holder is not None
+        return self._lock.locked()
 
     def __enter__(self) -> None:
-        with self._released:
-            self._released.wait_for(lambda: not self.locked(), self._expires_at - time.monotonic())
-            self._holder, self._expires_at = threading.get_ident(), time.monotonic() + _WAIT_S
+        self._lock.acquire(timeout=max(0.0, self._expires_at - time.monotonic()))
+        self._holder = threading.get_ident()
+        self._expires_at = time.monotonic() + _WAIT_S
 
     def __exit__(self, *_: object) -> None:
-        with self._released:
-            if self._holder == threading.get_ident():
-                self._holder = None
-                self._released.notify_all()
+        if self._holder == threading.get_ident():
+            with contextlib.suppress(RuntimeError):  # the previous holder has released it after the takeover
+                self._lock.release()
 
 
 class SharedAppends:

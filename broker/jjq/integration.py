@@ -18,6 +18,7 @@ from jjq.access.row_keys import encode_columns as encode_key_columns
 from jjq.access.row_keys import record_keys
 from jjq.access.topic_state import TopicState
 from jjq.api import table_names
+from jjq.api.jobs import QuerySource
 from jjq.api.produce.appending_stage import AppendingStage
 from jjq.api.produce.checking_stage import CheckingStage
 from jjq.api.settings import DecodingOptions
@@ -70,12 +71,11 @@ from jjq.format.statistics import Bounds
 from jjq.history.queries import QueryInfo, QueryRecord, ReadTopic, WrittenTopic, topics_in, unselected_topics_in
 from jjq.history.run_ids import RunId, run_with_call
 from jjq.history.sink_dead_letters import POSITION_HEADER, TRUNCATED_HEADER, TargetPosition
-from jjq.history.versions import ANY_VERSION, Change, WriteDetails
+from jjq.history.versions import ADD_KEY, ANY_VERSION, Change, WriteDetails
 from jjq.history.versions import UNKNOWN as UNKNOWN_REPLACEMENT
 from jjq.history.writer_names import PER_TABLE, WriterName
 from jjq.model import LogPosition, TablePart, TableRead, TableSnapshot, check_name, visible_name
 from jjq.pipe_settings import Decoding
-from jjq.plans.added_key import ADD_KEY
 from jjq.plans.copies import RecordScan
 from jjq.plans.corrections import Correction
 from jjq.plans.edits import EditRecords
@@ -196,6 +196,7 @@ __all__ = [
     "Provenance",
     "QueryInfo",
     "QueryRecord",
+    "QuerySource",
     "ReadTopic",
     "RecordScan",
     "RemovalWatch",

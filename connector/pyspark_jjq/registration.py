@@ -214,7 +214,6 @@ def register_catalog(spark: SparkSession, name: str = "jjq", **options: Unpack[C
 
     from jjq import InvalidArgument
     from pyspark_jjq.adapter.options import CatalogOptions
-    from pyspark_jjq.auto_merge import wrap_batch_writers
     from pyspark_jjq.options.parse import to_local_path, with_named_address
 
     if not re.fullmatch(r"\w+", name, re.ASCII) or name.lower() == "spark_catalog":
@@ -245,7 +244,6 @@ def register_catalog(spark: SparkSession, name: str = "jjq", **options: Unpack[C
             f"on Spark Connect, catalog {name!r} keeps the options that it has; choose another name, or start a new session"
         )
     _wrap_stream_writer(spark)
-    wrap_batch_writers(is_connect=is_connect)
     if not is_connect:
         _start_adapter(spark)
     for key in old_settings.keys() - settings.keys():

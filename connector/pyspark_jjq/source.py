@@ -57,14 +57,16 @@ class DefaultSource(DataSource):
     @message_first()
     def reader(self, schema: StructType) -> DataSourceReader:
         from pyspark_jjq import versions
-        from pyspark_jjq.read.reader import BatchReader
+        from pyspark_jjq.read.reader import BatchReader, warn_of_added_key
         from pyspark_jjq.read.rows import RowFormat
         from pyspark_jjq.session_tables import options_for_read, warn_about_read
         from pyspark_jjq.stores import open_topics
 
         options = self._parse_options(options_for_read(self.options, schema))
         warn_about_read(self.options, schema)
-        rows = RowFormat.of(open_topics(options.path, options.selection), schema, options)
+        topics = open_topics(options.path, options.selection)
+        warn_of_added_key(topics, options)
+        rows = RowFormat.of(topics, schema, options)
         if not options.push_down_predicate:  # Spark rejects a reader with pushFilters unless its own setting is on
             return BatchReader(options, rows)
         if not versions.FILTER_PUSHDOWN:

@@ -49,6 +49,7 @@ def check_counts(step):
     ours, theirs = step["history"]["jjq"], step["history"]["delta"]
     if ours is None or theirs is None:  # a statement that changes nothing need not write a version
         assert step["jjq"] == step["before"], step
+        assert ours is not None or theirs is None or not step["counts"]["jjq"], step  # but a `merge` call does
         return
     assert (ours["columns"], ours["operation"]) == (theirs["columns"], theirs["operation"]), step
     assert ours["metrics"] or ours["operation"] == "RESTORE", step

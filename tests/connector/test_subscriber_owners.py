@@ -168,3 +168,25 @@ def test_subscriber_passes_to_a_redeployment_or_from_a_retired_job(job, target, 
     job.follow(" ".join(line for line in caplog.messages if "subscriber" in line), accepts=False)
     job.copy(3)
     assert subscriber_offset(job) == 3
+
+
+def test_subscriber_that_its_job_does_not_move_has_a_problem_until_the_owner_is_retired(job):
+    def problem_codes():
+        [subscriber] = [reader for reader in job.store.stats()["readers"] if reader["kind"] == "subscriber"]
+        return [problem["code"] for problem in subscriber["problems"]]
+
+    job.store.create_topic("new", schema=SCHEMA)
+    job.source["subscriber"] = "job"
+    job.name(None)
+    job.push(1)
+    run_foreach_batch(job, ["out"])
+    [owner] = job.store.writers()
+    job.push(2)
+    assert problem_codes() == []
+    job.lose_checkpoint()
+    run_foreach_batch(job, ["new"])
+    assert (subscriber_offset(job), problem_codes()) == (1, ["warning"])
+    job.store.retire_job(owner.id)
+    job.push(3)
+    run_foreach_batch(job, ["new"])
+    assert (subscriber_offset(job), problem_codes()) == (3, [])

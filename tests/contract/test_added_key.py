@@ -1,6 +1,7 @@
 """`alter_topic(key=...)` gives a key to a topic that has none, or changes nothing."""
 
 import contextlib
+import re
 import threading
 from datetime import date
 
@@ -198,3 +199,46 @@ def test_request_of_an_older_client_adds_no_key(store):
     with pytest.raises(jjq.InvalidArgument):
         store.backend.alter_topic("t", None, None, {"key": "id"}, None)
     assert not store.topic("t").key
+
+
+@pytest.mark.parametrize("writer", ["job", "job:table:t"])
+@pytest.mark.parametrize("correction_count", [0, 2])
+def test_repeated_batch_is_skipped_after_the_key_and_after_its_revert(store, writer, correction_count):
+    store.create_topic("t", schema=STOCK.schema)
+
+    def write_batch():
+        store.topic("t").push_table(STOCK, writer_id=writer, batch_id=7)
+        return store.topic("t").count()
+
+    write_batch()
+    for number in range(correction_count):
+        store.delete_rows("t", f"id = {number + 1}")
+    store.alter_topic("t", key="id")
+    assert write_batch() == 3 - correction_count
+    if not correction_count:  # a revert begins a new series of corrections
+        store.revert_topic("t")
+        assert write_batch() == 3
+
+
+def test_batch_that_an_overwrite_has_removed_is_still_refused_after_the_key(store):
+    store.create_topic("t", schema=STOCK.schema).push_table(STOCK, writer_id="job", batch_id=7)
+    store.overwrite_topic("t", STOCK[:1])
+    with pytest.raises(jjq.WriterConflict):
+        store.alter_topic("t", key="id").push_table(STOCK, writer_id="job", batch_id=7)
+
+
+def test_paused_topic_stays_paused_after_an_overwrite_and_a_key(store):
+    store.create_topic("t", schema=STOCK.schema).pause()
+    store.overwrite_topic("t", STOCK)
+    assert store.topic("t").paused
+    assert store.alter_topic("t", key="id").paused
+
+
+@pytest.mark.parametrize("call", ["get", "delete"])
+def test_call_that_needs_a_key_advises_adding_one(store, call):
+    store.create_topic("t", schema=STOCK.schema).push_table(STOCK)
+    with pytest.raises(jjq.InvalidArgument) as refusal:
+        getattr(store.topic("t"), call)(1)
+    advised_call = re.search(r"store\.alter_topic\(.*?\)", refusal.value.message)[0]
+    keyed_topic = eval(advised_call.replace("COLUMN", "id"), {"store": store})
+    assert getattr(keyed_topic, call)(1) is not None

@@ -5,6 +5,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 import jjq
+from jjq.integration import QuerySource
 from tests.support.job_commits import READER_KINDS, add_readers, backdated, commit_query, offsets_in
 
 ROW = b'{"n": 1}'
@@ -291,3 +292,50 @@ def test_partly_written_micro_batch_is_unread_until_its_query_runs_again(store):
     store.backend.jobs().clear_failure("q", None)
     assert by_name(store, "lag") == {"audit": 0, "clean": 0}
     assert codes(store) == {"audit": [], "clean": []}
+
+
+def test_query_is_outdated_once_its_source_is_replaced_unless_it_skips_corrections(store):
+    topic = store.create_topic("t", schema={"n": int})
+    topic.push_many([{"n": 1}, {"n": 2}])
+    offsets = offsets_in(topic, 2)
+    commit_query(store, "plain", [offsets], ["a"])
+    commit_query(store, "skipping", [offsets.replace('"id"', '"version": 1, "id"')], ["b"])
+    assert codes(store) == {"plain": [], "skipping": []}
+    store.delete_rows("t", "n = 1")
+    assert codes(store) == {"plain": ["outdated"], "skipping": []}
+    store.revert_topic("t")
+    assert codes(store) == {"plain": [], "skipping": []}
+    store.delete_topic("t")
+    store.create_topic("t")
+    assert codes(store) == {"plain": ["outdated"], "skipping": ["outdated"]}
+
+
+def test_failed_start_is_listed_until_the_job_runs_or_is_retired(store):
+    topic = store.create_topic("t")
+    topic.push_many([ROW] * 3)
+    jobs = store.backend.jobs()
+    source = QuerySource("copy", "t", "out")
+    for query_id in ("first", "second"):  # each attempt has a new checkpoint
+        jobs.set_failed_start(source, query_id, offsets_in(topic, 1))
+    assert (codes(store), by_name(store, "lag")) == ({"copy": ["failed"]}, {"copy": 2})
+    jobs.set_failed_start(source._replace(target="other"), "sibling", None)
+    assert codes(store) == {"copy": ["failed"]}
+    jobs.set_failed_start(source, "third", None)
+    assert codes(store) == {}
+    jobs.set_failed_start(source, "fourth", offsets_in(topic, 1))
+    assert store.retire_job(by_name(store, "id")["copy"])
+    assert codes(store) == {}
+
+
+def test_failed_start_of_a_known_job_counts_for_its_entry_while_records_wait(store):
+    topic = store.create_topic("t")
+    commit_query(store, "job", [offsets_in(topic, 0)], ["out"], name="copy")
+    store.backend.jobs().set_failed_start(QuerySource("copy", "t", "out"), "new", offsets_in(topic, 0))
+    assert codes(store) == {"copy": []}
+    topic.push(ROW)
+    assert (codes(store), by_name(store, "id")) == ({"copy": ["failed"]}, {"copy": "job"})
+    commit_query(store, "job", [offsets_in(topic, 1)], ["out"], name="copy", batch=1)
+    topic.push(ROW)
+    assert codes(store) == {"copy": []}
+    store.retire_job("job")
+    assert codes(store) == {}

@@ -8,6 +8,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 import jjq
 from jjq.cli import main
+from jjq.integration import QuerySource
 from tests.support.brokers import create_token_secret, serving
 from tests.support.http import http_serving
 from tests.support.job_commits import backdated, commit_query, offsets_in, record_export
@@ -29,6 +30,9 @@ def test_token_sees_and_records_only_the_jobs_of_its_topics(tmp_path, monkeypatc
     with serving(path) as broker, jjq.connect(broker.ready["flight"], token=token) as remote:
         record_export(remote, "own.in", "/not-permitted")
         record_export(remote, "own.out", "/permitted")
+        for target in ("own.in", None):
+            with pytest.raises(jjq.Forbidden):
+                remote.backend.jobs().set_failed_start(QuerySource("start", "own.in", target), "query", own)
         with httpx.Client(base_url=broker.http, headers={"authorization": f"Bearer {token}"}, trust_env=False) as http:
             stats = http.get("/api/stats")
             assert http.post("/api/jobs/visible/retire").status_code == 403

@@ -11,6 +11,7 @@ from pyspark_jjq import Table, lookup
 from pyspark_jjq.auto_merge import AUTO_MERGE
 from pyspark_jjq.versions import SPARK
 from tests.support.spark_catalog import ANN, BOB, CY, await_rows, refused, rows, store, stored
+from tests.support.spark_format import read, session_of
 from tests.support.spark_warnings import jjq_warnings
 
 __all__ = ["jjq_warnings", "store"]
@@ -188,11 +189,11 @@ def test_overwrite_that_merges_its_schema_keeps_the_other_columns(spark, store, 
 
 
 @pytest.mark.skipif(SPARK < (4, 3), reason="mergeSchema needs Spark 4.3")
-def test_append_with_auto_merge_advises_an_option_that_works(spark, store, request):
+def test_append_with_auto_merge_needs_the_option_of_the_guide(spark, store, request):
     frame = spark.sql("SELECT 4L id, 'Di' name, 7 n")
     spark.conf.set(AUTO_MERGE, True)
     request.addfinalizer(lambda: spark.conf.unset(AUTO_MERGE))
-    with pytest.raises(AnalysisException, match="mergeSchema") as refusal:
+    with pytest.raises(AnalysisException) as refusal:
         frame.writeTo("jjq.log").append()
     assert refusal.value.getCondition() == "INSERT_COLUMN_ARITY_MISMATCH.TOO_MANY_DATA_COLUMNS"
     frame.writeTo("jjq.log").option("mergeSchema", True).append()
@@ -203,3 +204,25 @@ def test_append_with_auto_merge_advises_an_option_that_works(spark, store, reque
 def test_older_delta_options_name_their_successor(spark, store, option):
     with pytest.raises(Exception, match="skipChangeCommits"):
         spark.readStream.format("jjq").options(**{"topic": "log", option: True}).load(str(store.path))
+
+
+@pytest.mark.parametrize("adapter", [True, False])
+def test_format_read_warns_once_after_a_key_is_added(spark, store, jjq_warnings, adapter):
+    session = session_of(spark, adapter)
+
+    def warning_count(topic, **options):
+        read(session, store, topic=topic, **options).count()
+        return sum("latestByKey" in line for line in jjq_warnings())
+
+    assert warning_count("log") == warning_count("users") == 0
+    spark.sql("ALTER TABLE jjq.log SET TBLPROPERTIES (key 'id')")
+    for options in ({"latestByKey": True}, {"latestByKey": False}, {"readChangeFeed": True}):
+        assert warning_count("log", **options) == 0
+    assert warning_count("log") == 1
+    assert not adapter or warning_count("log") == 1  # without it, each read has a new process
+
+
+def test_overwrite_takes_the_option_that_spark_adds_for_delta_lake(spark, store):
+    writer = spark.sql("SELECT 4L id, 'Di' name").write.mode("overwrite")
+    writer.option("__v1_save_as_table_overwrite", True).saveAsTable("jjq.log")
+    assert stored(store, "log") == [(4, "Di")]

@@ -1,5 +1,8 @@
 """`pyspark_jjq.Table` on a real Spark. tests/compat/test_delta_lake.py also compares it with Delta Lake's class."""
 
+import contextlib
+import itertools
+from concurrent.futures import ThreadPoolExecutor
 from datetime import date
 
 import pyarrow as pa
@@ -53,7 +56,6 @@ def test_merge_reports_and_stores_its_counts(spark, store, name):
         "num_deleted_rows": 1,
         "num_inserted_rows": 2,
     }
-    assert merge.whenMatchedDelete("false").execute().collect() == [(0, 0, 0, 0)]
     spark.sql(
         f"MERGE INTO jjq.{name} t USING (SELECT 6L id, 'Flo' name) s ON t.id = s.id WHEN NOT MATCHED THEN INSERT *"
     )
@@ -73,6 +75,62 @@ def test_merge_reports_and_stores_its_counts(spark, store, name):
     assert listed == (
         keyed_versions if name == "users" else [(2, "merge", 0, 1), (3, "merge", 3, 2), (4, "load", 1, 0)]
     )
+
+
+@either_table
+@pytest.mark.parametrize("has_writer", [False, True])
+def test_merge_that_changes_nothing_has_a_version_unless_its_source_is_empty(spark, store, configure, name, has_writer):
+    table = Table.forName(spark, f"jjq.{name}")
+    numbers = itertools.count()
+
+    def new_history(source, add_clause):
+        if has_writer:
+            configure(APP_ID, "job")
+            configure(VERSION, next(numbers))
+        old_count = len(history_of(table))
+        merge = table.alias("t").merge(source.alias("s"), "t.id = s.id")
+        assert add_clause(merge).execute().collect() == [(0, 0, 0, 0)]
+        return history_of(table)[:-old_count]
+
+    ann = people(spark, "(1, 'Ann')")
+    clauses = [
+        lambda merge: merge.whenMatchedUpdateAll("t.name <> s.name").whenNotMatchedInsertAll(),
+        lambda merge: merge.whenMatchedDelete("false"),
+        lambda merge: merge.whenNotMatchedInsertAll(),
+    ]
+    for add_clause in clauses:
+        assert new_history(ann, add_clause) == [("MERGE", merge_metrics(0, 0, 0))]
+    if not has_writer:
+        for no_rows in (ann.limit(0), spark.range(3).selectExpr("id", "'x' name").where("id > 5")):
+            assert new_history(no_rows, clauses[0]) == new_history(no_rows, clauses[2]) == []
+        old_history = history_of(table)
+        spark.sql(
+            f"MERGE INTO jjq.{name} t USING (SELECT 1L id) s ON t.id = s.id WHEN MATCHED AND t.id > 1 THEN DELETE"
+        )
+        assert history_of(table) == old_history
+    assert stored(store, name) == [ANN, BOB, CY]
+    assert all(version.readable for version in store.topic(name).versions())
+
+
+@either_table
+def test_loop_of_the_guide_applies_each_concurrent_merge_once(spark, store, name):
+    def append_mark(mark):
+        table = Table.forName(spark, f"jjq.{name}")
+        merge = table.alias("t").merge(people(spark, f"(1, '{mark}')").alias("s"), "t.id = s.id")
+        while True:
+            with contextlib.suppress(jjq.CommitConflict):
+                return merge.whenMatchedUpdate(set={"name": "t.name || s.name"}).execute()
+
+    with ThreadPoolExecutor(3) as pool:
+        list(pool.map(append_mark, "123456"))
+    assert sorted(stored(store, name)[0][1]) == sorted("Ann123456")
+
+
+def test_user_metadata_of_the_session_is_warned_of_once(spark, store, configure, jjq_warnings):
+    configure("spark.databricks.delta.commitInfo.userMetadata", "load 7")
+    spark.sql("DELETE FROM jjq.log WHERE id = 1")
+    spark.sql("INSERT INTO jjq.log VALUES (4, 'Di')")
+    assert sum("userMetadata" in line for line in jjq_warnings()) == 1
 
 
 @either_table
@@ -310,18 +368,18 @@ def test_names_resolve_as_in_spark(spark, store):
 
 def test_optimize_merges_files_and_other_maintenance_warns_once(spark, store, jjq_warnings):
     topic = store.create_topic("t", schema={"n": int}, compression=None)
-    for number in range(40):
+    for number in range(43):
         topic.push_table(pa.table({"n": [number]}), writer_id="job", batch_id=number)
     table = Table.forName(spark, "jjq.t")
     metrics = table.optimize().where("n > 1").executeCompaction().first().metrics
-    assert table.detail().first().numFiles == 40 + metrics.numFilesAdded - metrics.numFilesRemoved < 40
+    assert table.detail().first().numFiles == 43 + metrics.numFilesAdded - metrics.numFilesRemoved == 1
     assert table.vacuum().collect() == []
     assert jjq_warnings() == []
     for _ in range(2):
         table.optimize().executeZOrderBy("n")
         table.vacuum(168)
     assert len(jjq_warnings()) == 2
-    assert stored(store, "t") == [(number,) for number in range(40)]
+    assert stored(store, "t") == [(number,) for number in range(43)]
 
 
 def test_unsupported_calls_and_bad_arguments_change_nothing(spark, store):

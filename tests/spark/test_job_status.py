@@ -4,6 +4,7 @@ import subprocess
 import sys
 import threading
 
+import pyarrow as pa
 import pytest
 from pyspark.errors import StreamingQueryException
 
@@ -11,7 +12,9 @@ import jjq
 import pyspark_jjq
 from tests.support.prometheus import eventually
 from tests.support.spark_format import finish, read, session_of, stored, stream
+from tests.support.spark_warnings import jjq_warnings
 
+__all__ = ["jjq_warnings"]
 pytestmark = pytest.mark.spark
 
 
@@ -112,3 +115,85 @@ def test_query_that_fails_between_two_writes_has_a_problem_until_it_runs_again(s
         assert is_writing.wait(120)
         query.stop()
         assert status() == (0, [])
+
+
+def statuses(store):
+    return {
+        reader["name"]: (reader["lag"], [p["code"] for p in reader["problems"]]) for reader in store.stats()["readers"]
+    }
+
+
+@pytest.mark.parametrize("sink", ["format", "foreachBatch", "noop"])
+def test_query_whose_first_micro_batch_fails_is_listed_until_it_runs(spark, tmp_path, sink):
+    session = session_of(spark, True)
+    with jjq.open(tmp_path / "store") as store:
+        store.create_topic("t", schema={"n": int}).push_many([{"n": 0}, {"n": 1}])
+
+        def run(value, checkpoint):
+            writer = stream(session, store, topic="t").selectExpr(f"{value} n").writeStream.queryName("copy")
+            if sink == "foreachBatch":
+                writer = writer.foreachBatch(pyspark_jjq.write_batches(path=store.location, topic="out"))
+            else:
+                writer = writer.format(sink.replace("format", "jjq")).options(path=store.location, topic="out")
+            writer.trigger(availableNow=True).start(checkpointLocation=str(tmp_path / checkpoint)).awaitTermination()
+
+        for checkpoint in ("first", "first", "second"):
+            with pytest.raises(StreamingQueryException):
+                run("1 div n", checkpoint)
+            assert statuses(store) == ({} if sink == "noop" else {"copy": (2, ["failed"])})
+        run("n", "second")
+        assert statuses(store) == ({} if sink == "noop" else {"copy": (0, [])})
+
+
+@pytest.mark.parametrize("writer", ["writerId", "resumeWriter", "txnAppId"])
+def test_recipe_for_reprocessing_works_for_a_job_with_a_writer(spark, tmp_path, writer):
+    session = session_of(spark, True)
+    with jjq.open(tmp_path / "store") as store:
+        store.create_topic("t", schema={"n": int}).push_many([{"n": 1}, {"n": 2}])
+
+        def write(batch, number):
+            batch.write.format("jjq").mode("append").save(
+                store.location, topic="out", txnAppId="job", txnVersion=number
+            )
+
+        def run(checkpoint):
+            rows = stream(session, store, topic="t", **({writer: "job"} if writer == "resumeWriter" else {})).select(
+                "n"
+            )
+            if writer != "txnAppId":
+                return finish(rows, store, tmp_path / checkpoint, writerId="job")
+            query = rows.writeStream.foreachBatch(write).trigger(availableNow=True)
+            return query.start(checkpointLocation=str(tmp_path / checkpoint)).awaitTermination()
+
+        run("first")
+        store.delete_rows("t", "n = 1")
+        assert statuses(store) == {"job": (0, ["outdated"])}
+        store.topic("out").empty()
+        if writer != "resumeWriter":
+            with pytest.raises(StreamingQueryException, match="jjq writer reset job") as refusal:
+                run("second")
+            assert ("resumeWriter" in str(refusal.value)) == (writer == "writerId")
+        assert store.reset_writer("job")
+        run("second")
+        assert (stored(store), statuses(store)) == ([(2,)], {"job": (0, [])})
+
+
+@pytest.mark.parametrize(
+    ("columns", "warned_names"), [(["*"], ["extra", "at.y"]), (["n"], []), (["at"], ["at.y"]), (["at.x"], [])]
+)
+def test_new_column_is_warned_of_only_if_the_query_passes_its_siblings_on(
+    spark, tmp_path, jjq_warnings, columns, warned_names
+):
+    session = session_of(spark, True)
+    with jjq.open(tmp_path / "store") as store:
+        topic = store.create_topic("t", schema={"n": int, "at": pa.struct({"w": pa.int64(), "x": pa.int64()})})
+        rows = stream(session, store, topic="t").select(*columns)
+        query = rows.writeStream.format("noop").start(checkpointLocation=str(tmp_path / "checkpoint"))
+        try:
+            query.processAllAvailable()
+            for row in ({"extra": 1}, {"at": {"y": 1}}):
+                topic.push_table(pa.Table.from_pylist([row]), merge_schema=True)
+                query.processAllAvailable()
+        finally:
+            query.stop()
+    assert [name for line in jjq_warnings() for name in ("extra", "at.y") if repr(name) in line] == warned_names

@@ -4,8 +4,8 @@ import pytest
 from pyspark.errors import AnalysisException
 from pyspark.sql import functions as f
 
+import jjq
 from pyspark_jjq import Table
-from pyspark_jjq.auto_merge import AUTO_MERGE
 
 
 def rows_of(table):
@@ -60,9 +60,26 @@ def use_every_call(spark):
     assert table.detail().collect()[0].description == "it's ${x}"
     assert table.optimize().executeCompaction().count() == 1
 
-    spark.conf.set(AUTO_MERGE, True)
-    try:
-        with pytest.raises(AnalysisException, match="mergeSchema"):
-            source.withColumn("extra", f.lit(1)).write.mode("append").saveAsTable("jjq.stock")
-    finally:
-        spark.conf.unset(AUTO_MERGE)
+    with pytest.raises(AnalysisException) as refusal:
+        table.update("id = 1", {"id": "nothing"})
+    assert not isinstance(refusal.value, jjq.CommitConflict)
+    _check_conflict(spark)
+
+
+def _check_conflict(spark):
+    """Check the error of a merge whose key another writer changes meanwhile."""
+    path = spark.conf.get("spark.sql.catalog.jjq.path")
+    spark.sql("CREATE TABLE jjq.raced TBLPROPERTIES (key 'id') AS SELECT 1L id, 0L n")
+
+    def race(number):
+        with jjq.open(path) as store:
+            store.topic("raced").push({"id": 1, "n": 5})
+        return number
+
+    source = spark.range(1, 2).select(f.udf(race, "long").asNondeterministic()("id").alias("id"))
+    merge = Table.forName(spark, "jjq.raced").alias("t").merge(source.alias("s"), "t.id = s.id")
+    with pytest.raises(jjq.CommitConflict) as conflict:
+        merge.whenMatchedUpdate(set={"n": "t.n + 1"}).execute()
+    assert isinstance(conflict.value, AnalysisException)
+    assert (conflict.value.code, conflict.value.getCondition()) == ("commit_conflict", "PYTHON_DATA_SOURCE_ERROR")
+    assert conflict.value.message in str(conflict.value)

@@ -42,6 +42,8 @@ class Features(NamedTuple):
     value_lists: bool = True  # the lists of a filter can be sent beside its text
     version_details: bool = True  # a version can have its statement's command and counts of rows
     staged_keys: bool = True  # a writer can read the keys of its staged files
+    optimizes: bool = True  # maintenance can merge all small segments of one topic
+    failed_starts: bool = True  # a query can report a failure before its first commit
 
     @classmethod
     def from_hello(cls, hello: Mapping[str, Any]) -> Features:

@@ -25,6 +25,14 @@ class ExportRun(NamedTuple):
     version: int
 
 
+class QuerySource(NamedTuple):
+    """Identifies a source of a query that has no writer yet, also after a change of its checkpoint."""
+
+    name: str  # of the query, or else of its application
+    topics: str  # the source's selection
+    target: str | None  # None if the sink does not name one topic
+
+
 class Jobs(Protocol):
     """The store's list of jobs. It only describes them, and never delays retention or a correction."""
 
@@ -46,6 +54,9 @@ class Jobs(Protocol):
 
     def clear_failure(self, query_id: str, resumed_writer: str | None) -> None:
         """Records that a query runs again. `resumed_writer` is its option resumeWriter."""
+
+    def set_failed_start(self, source: QuerySource, query_id: str, start_offsets: str | None) -> None:
+        """Records that a query has failed in a first micro-batch from these offsets, or with None that it runs."""
 
 
 def report_export(jobs: Jobs, run: ExportRun) -> None:

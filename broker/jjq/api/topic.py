@@ -32,7 +32,7 @@ from jjq.api.options import PushManyOptions, ReadOptions, TableOptions
 from jjq.base.checks import check_bool, check_int, check_version
 from jjq.base.clock import check_seek_time_us, format_iso
 from jjq.base.single_columns import unwrap_column
-from jjq.base.suggestions import check_keywords, suggest_keywords
+from jjq.base.suggestions import add_key_hint, check_keywords, suggest_keywords
 from jjq.columns.buffers import Key, key_to_bytes
 from jjq.columns.copying import copy_rows, copy_value
 from jjq.columns.declared_key import DELETED
@@ -222,8 +222,8 @@ class Topic(HidesInternals, TableSource, PushTarget):
             return None, key_to_bytes(key)
         if not self.key:
             raise InvalidArgument(
-                f"topic {self.name!r} has a schema but no declared key, so it cannot hold deletes; create a topic with "
-                "a key"
+                f"topic {self.name!r} has a schema but no declared key, so it cannot hold deletes",
+                hint=add_key_hint(self.name),
             )
         return {**row_keys.as_row(self, key), DELETED: True}, None
 
@@ -307,7 +307,7 @@ class Topic(HidesInternals, TableSource, PushTarget):
 
     async def apush_many(self, values: Sequence[Any], **options: Unpack[PushManyOptions]) -> Positions:
         """The awaitable form of `push_many`. Cancelling it does not undo the push."""
-        values = copy_value(values) if self.schema is None else copy_rows(values)
+        values = copy_value(values) if self.schema is None else copy_rows(values, self.schema)
         options = copy_value(options)
         if options.get("delay"):
             options["delay"] = pin_delay(options["delay"], self._log.now_us())

@@ -8,6 +8,8 @@ import inspect
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import ParamSpec, TypeVar
 
+from jjq.errors import Hint
+
 P = ParamSpec("P")
 T = TypeVar("T")
 
@@ -143,3 +145,9 @@ def _first_available_choice(choices: str, available_names: dict[str, list[str]])
         if names := [name for word in choice.split("|") for name in available_names.get(word, ())]:
             return names
     return []
+
+
+def add_key_hint(topic: str) -> Hint:
+    """Return the advice for a call that needs a keyed topic."""
+    command = f"to add a key, run `jjq topic alter {topic} --key COLUMN`"
+    return Hint(f'to add a key, call store.alter_topic({topic!r}, key="COLUMN")', command, command, command)

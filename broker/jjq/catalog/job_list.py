@@ -8,7 +8,7 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from jjq.catalog.meta_keys import Meta
 from jjq.catalog.rows import Driver, transaction
@@ -50,11 +50,23 @@ class QueryFailure(NamedTuple):
     source_offsets: tuple[str, ...] = ()  # of the last micro-batch that its foreachBatch function finished
 
 
+class FailedStart(NamedTuple):
+    """One source of a query that has failed before its first commit. It is stored as JSON, so a new field needs a default."""
+
+    id: str
+    name: str
+    target: str | None
+    query_id: str
+    start_offsets: str
+    failed_at: int
+
+
 class JobEntries(NamedTuple):
     exports: list[ExportRecord]
     retired_writers: dict[str, int]  # the time of the commit after which each was retired
     progress: dict[str, QueryProgress]  # by writer
     failures: dict[str, QueryFailure]  # by writer
+    failed_starts: list[FailedStart]
 
 
 class JobListCatalog:
@@ -62,7 +74,7 @@ class JobListCatalog:
         self._driver = driver
 
     def entries(self) -> JobEntries:
-        entries = JobEntries([], {}, {}, {})
+        entries = JobEntries([], {}, {}, {}, [])
         retired_prefix = Meta.UNLISTED.key("")
         progress_prefix = Meta.PROGRESS.key("")
         failure_prefix = Meta.FAILURE.key("")
@@ -73,6 +85,8 @@ class JobListCatalog:
                 entries.progress[key.removeprefix(progress_prefix)] = _load_progress(value)
             elif key.startswith(failure_prefix):
                 entries.failures[key.removeprefix(failure_prefix)] = _load_failure(value)
+            elif key.startswith(Meta.FAILED_START.key("")):
+                entries.failed_starts.append(FailedStart(**_known_fields(json.loads(value), FailedStart._fields)))
             else:
                 entries.exports.extend(_load_exports(value))
         return entries
@@ -99,6 +113,15 @@ class JobListCatalog:
                 tx.run_many("drop_meta", [{"key": key} for key in keys])
             else:
                 tx.run_many("set_meta", [{"key": key, "value": json.dumps(failure._asdict())} for key in keys])
+
+    @transaction
+    def set_failed_start(self, job_id: str, start: FailedStart | None) -> None:
+        key = Meta.FAILED_START.key(job_id)
+        with self._driver.scoped(f"meta {key}").write(durable=False) as tx:
+            if start is None:
+                tx.run("drop_meta", key=key)
+            else:
+                tx.run("set_meta", key=key, value=json.dumps(start._asdict()))
 
     def save_export(self, record: ExportRecord) -> None:
         """Replaces the run for the same location, and forgets the table's oldest exports beyond MAX_EXPORTS."""
@@ -138,8 +161,8 @@ def _load_failure(text: str) -> QueryFailure:
 
 
 def _load_exports(text: str) -> list[ExportRecord]:
-    exports = []
-    for document in json.loads(text):
-        fields = {name: value for name, value in document.items() if name in ExportRecord._fields}
-        exports.append(ExportRecord(**fields))
-    return exports
+    return [ExportRecord(**_known_fields(document, ExportRecord._fields)) for document in json.loads(text)]
+
+
+def _known_fields(document: dict[str, Any], names: Sequence[str]) -> dict[str, Any]:
+    return {name: value for name, value in document.items() if name in names}

@@ -57,6 +57,7 @@ class Meta(enum.Enum):
     ASLEEP = "asleep:{}", SUBSCRIBER, KEEP, DROP, KEEP
     PROGRESS = "progress {}", WRITER, KEEP, DROP, KEEP
     FAILURE = "failure {}", WRITER, KEEP, DROP, KEEP
+    FAILED_START = "failed start {}", STORE, KEEP, DROP, KEEP
     EXPORTS = "exports {}", TABLE, KEEP, DROP, KEEP
     RESET_STREAM = "reset stream {}", TABLE, KEEP, DROP, KEEP
     OVERWRITES = "overwrites {}", TOPIC, KEEP, DROP, DROP

@@ -15,6 +15,7 @@ from jjq.history.writer_names import WriterName
 from jjq.model import WriterInfo
 
 REMEMBERED_BATCHES = 100  # for each writer; a sink also keeps those that a rewind needs
+_WRITE_ANYWAY = "to write the batch anyway, as after emptying its target,"
 
 
 class BatchRecord(NamedTuple):
@@ -135,10 +136,11 @@ def known_batch(reads: Statements | Driver, writer_id: str, batch_id: int, query
     known_query, last_batch, positions = row
     leads = {}
     if known_query != query_id:
-        leads["spark"] = (
-            "to continue a query that reads only this store, set resumeWriter to this writer on the readers, and use a "
-            "new checkpoint, which must be a local directory without jjq's adapter. To write the batch anyway,"
-        )
+        if batch_record(reads, writer_id, last_batch).query.can_resume:
+            leads["spark"] = (
+                "to continue after its last commit, set resumeWriter to this writer on the readers, and use a new "
+                f"checkpoint, which must be a local directory without jjq's adapter. Otherwise, {_WRITE_ANYWAY}"
+            )
         problem = f"for another query ({known_query}), so batch {batch_id} of query {query_id} may be a duplicate"
     elif positions is not None:
         return unpack_positions(positions)
@@ -146,7 +148,7 @@ def known_batch(reads: Statements | Driver, writer_id: str, batch_id: int, query
         problem = f"and has no record of batch {batch_id}"
     raise WriterConflict(
         f"writer {writer_id!r} has committed up to batch {last_batch} {problem}",
-        hint=reset_advice(writer_id, "to write the batch anyway,", **leads),
+        hint=reset_advice(writer_id, _WRITE_ANYWAY, **leads),
         writer=writer_id,
         batch=batch_id,
         last=last_batch,

@@ -21,7 +21,7 @@ from jjq.access.partitioning import column_name, to_physical_table
 from jjq.base.checks import check_int, parse_size
 from jjq.base.clock import check_timestamp_us, from_us, now_us, parse_duration, parse_instant
 from jjq.base.properties import cached_property
-from jjq.base.suggestions import command_line
+from jjq.base.suggestions import add_key_hint, command_line
 from jjq.cli import arguments, output
 from jjq.cli.exits import interrupt_on_sigterm
 from jjq.cli.file_options import file_options, map_option, notifier, open_sources, schema_for
@@ -152,8 +152,7 @@ def push(
                 raise UsageError(f"topic {topic} has a schema, so it loads an export without --from-export")
             if create and metadata["key"] is not None and not target.key:
                 notify(
-                    f"--key sets the key of each record, but topic {topic} declares no key; for a keyed topic, "
-                    "run `jjq topic create NEW_NAME --schema-from FILE --key COLUMN` and push to that topic"
+                    f"--key sets the key of each record, but topic {topic} declares no key; {add_key_hint(topic).cli}"
                 )
             for source in sources:
                 source.options = replace(reading, max_record_bytes=target.config.max_record_bytes)
@@ -285,7 +284,10 @@ class TopicLoad:
 
         schema = self.topic.schema
         if self.delete and schema is not None and not self.topic.key:
-            raise UsageError(f"topic {self.topic.name} has a schema but no declared key, so it cannot hold deletes")
+            raise UsageError(
+                f"topic {self.topic.name} has a schema but no declared key, so it cannot hold deletes; "
+                f"{add_key_hint(self.topic.name).cli}"
+            )
         for source in self.sources:
             self.files.append({"file": source.name, "records": 0, "complete": False})
             delta = source.input_file.delta

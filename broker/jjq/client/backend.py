@@ -412,8 +412,12 @@ class Client(Backend):
         stats["store"]["path"] = self.state.location
         return stats
 
-    def maintain(self, progress: Progress | None, grace_us: int | None) -> MaintenanceReport:
-        args = self._session.cold_fields | ({"tables": True} if self.features().tables else {})
+    def maintain(
+        self, progress: Progress | None, grace_us: int | None, optimized_id: str | None = None
+    ) -> MaintenanceReport:
+        args: dict[str, Any] = self._session.cold_fields | ({"tables": True} if self.features().tables else {})
+        if optimized_id is not None and self.features().optimizes:
+            args |= {"optimized_id": optimized_id}
         return MaintenanceReport(**self.connection.ask("maintain", answer_s=_LONG_S, grace_us=grace_us, **args))
 
     def set_cold_store(self, url: object, adopt: bool) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from jjq.api.features import require
-from jjq.api.jobs import ExportRun, JobStats
+from jjq.api.jobs import ExportRun, JobStats, QuerySource
 from jjq.client.session import ClientSession
 
 
@@ -53,3 +53,9 @@ class RemoteJobs:
     def clear_failure(self, query_id: str, resumed_writer: str | None) -> None:
         if self._session.current_features().job_failures:
             self._session.connection.act("clear_failure", query_id=query_id, resumed_writer=resumed_writer)
+
+    def set_failed_start(self, source: QuerySource, query_id: str, start_offsets: str | None) -> None:
+        if self._session.current_features().failed_starts:
+            self._session.connection.act(
+                "set_failed_start", **source._asdict(), query_id=query_id, start_offsets=start_offsets
+            )

@@ -350,10 +350,12 @@ class Engine(Backend):
 
         return stats(self.context, topic)
 
-    def maintain(self, progress: Progress | None, grace_us: int | None) -> MaintenanceReport:
+    def maintain(
+        self, progress: Progress | None, grace_us: int | None, optimized_id: str | None = None
+    ) -> MaintenanceReport:
         from jjq.engine.maintenance.run import maintain
 
-        report = maintain(self.context, progress, grace_us=grace_us)
+        report = maintain(self.context, progress, grace_us=grace_us, optimized_id=optimized_id)
         self.context.release_removed_files()
         return report
 

@@ -30,7 +30,7 @@ from jjq.errors import CommitConflict, DataLoss, InvalidArgument, StagedFileMiss
 from jjq.format.key_sets import KEY, KeyGroups, KeyIndex, KeySet
 from jjq.format.sealed import SEALED_BATCH_BYTES, rebatch
 from jjq.format.snapshots import digest_deleted_key
-from jjq.history.versions import LOAD, Change
+from jjq.history.versions import EMPTY_MERGE, LOAD, Change
 from jjq.model import NOW, Commit, MergingFile, Slice, StagedFile, TablePart, TableRead
 from jjq.plans.preconditions import Precondition
 from jjq.scans.history import emptied_at
@@ -53,6 +53,9 @@ def commit(context: Context, request: CommitRequest) -> Commit:
     """Commits staged files, unless they conflict with changes since `request.read_at`. See `Store.commit`."""
     if not request.read_at:
         return staging.commit(context, request)
+    if request.change == EMPTY_MERGE and not request.staged:
+        topic_ids = [point.topic_id for point in request.read_at if isinstance(point, OverwritePoint)]
+        return staging.commit(context, request, changes=dict.fromkeys(topic_ids, EMPTY_MERGE))
     if (earlier_commit := repeats.find_repeat(context, request)) is not None:
         return earlier_commit
     try:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import pyarrow as pa
@@ -68,6 +68,14 @@ class TopicRow:
     def stands_for(self, topic_id: str) -> bool:
         """Whether this is the topic with that ID, or continues it."""
         return topic_id == self.id or self.continues(topic_id)
+
+    @property
+    def before_key(self) -> TopicRow | None:
+        """The identity of the topic whose rows this one has taken over with a key. Its other fields are not its own."""
+        if not self.swap.before_key:
+            return None
+        topic_id, continues = self.swap.before_key
+        return replace(self, id=topic_id, config={SWAP: {"continues": continues}})
 
     def keeps_offsets_of(self, topic_id: str) -> bool:
         """Whether this is the topic with that ID, or continues it with its offsets."""

@@ -11,6 +11,7 @@ from jjq.base.checks import check_int, short_repr
 from jjq.errors import InvalidArgument
 
 LOAD = "load"  # an overwrite of a topic without a key that only appended
+ADD_KEY = "add key"  # the command of a replacement that only gives a table its key
 UNKNOWN = "unknown"  # a replacement that recorded no version, and any writes after it
 ANY_VERSION = 1 << 62  # as the upper limit of a listing, it keeps the listing from recording a version
 # Entries beside a topic's stored settings; see `catalog/renames.py`.
@@ -54,6 +55,9 @@ class Change(NamedTuple):
     operation: str
     removed: int | None = None
     details: WriteDetails | None = None
+
+
+EMPTY_MERGE = Change("merge", 0)  # with an `OverwritePoint` and no files, a commit records only this version
 
 
 def check_change(change: Any) -> Change | None:

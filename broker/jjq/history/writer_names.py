@@ -2,6 +2,7 @@
 
     spark:QUERY               a streaming query's sink, and the owner of its staged files
     spark:QUERY:NUMBER:TOPIC  one of the writes of a query's foreachBatch function
+    WRITER:to:TABLE           a sink that runs from a copy of the checkpoint of WRITER
     APP:table:TABLE           a txnAppId, whose batches count separately for each table; see table_writers.py
 
 A name that a user has chosen need not have any of them.
@@ -15,6 +16,7 @@ from dataclasses import dataclass
 _QUERY_PREFIX = "spark:"
 _NUMBERED_WRITE = re.compile(r"spark:[^:]+:\d+:")
 PER_TABLE = ":table:"
+COPY_TO = ":to:"
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +56,10 @@ class WriterName:
     @property
     def is_numbered_write(self) -> bool:
         return _NUMBERED_WRITE.match(self.text) is not None
+
+    @property
+    def is_copy(self) -> bool:
+        return COPY_TO in self.text
 
     def differs_only_in_topic(self, other: WriterName) -> bool:
         """Whether two numbered writes have the same query and number."""

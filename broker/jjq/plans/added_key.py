@@ -18,7 +18,7 @@ from jjq.columns.schema import match_names
 from jjq.config import TopicConfig
 from jjq.errors import CommitConflict, Hint, InvalidArgument, TopicInUse
 from jjq.format.key_sets import find_repeated_key
-from jjq.history.versions import Change, WriteDetails
+from jjq.history.versions import ADD_KEY, Change, WriteDetails
 from jjq.model import StagedFile
 from jjq.plans.copies import RecordScan
 from jjq.plans.plan import Swap
@@ -28,7 +28,6 @@ from jjq.plans.target import WriteStore
 from jjq.plans.work import Work, run_all
 from jjq.plans.write_details import with_details
 
-ADD_KEY = "add key"  # the command of the version
 _log = logging.getLogger("jjq.topic")
 
 

@@ -26,7 +26,7 @@ from jjq.columns.declared_key import DELETED, KeyFormat
 from jjq.errors import CommitConflict, InvalidArgument, JjqError, TopicNotFound
 from jjq.filters.predicates import Junction, Predicate, column_paths
 from jjq.history.continuation import CORRECT
-from jjq.history.versions import Change
+from jjq.history.versions import EMPTY_MERGE, Change
 from jjq.model import DRAFT_PREFIX, Commit, PartitionOffsets, StagedFile, TopicOffsets, is_hidden, visible_name
 from jjq.plans.copies import RecordScan, filter_of, stage_records
 from jjq.plans.deletes import record_superseded, stage_deletes
@@ -125,6 +125,12 @@ class WritePlan(abc.ABC):
         """Raise `error` instead of committing an overwrite of `topic`, but skip a batch that was committed before."""
         point = ReadPoint.of(topic)
         commit = skip_if_repeated(store, files, batch, as_overwrite(point, point.ends), error)
+        self.abort(store)
+        return commit
+
+    def commit_empty_merge(self, store: WriteStore, point: ReadPoint, batch: WriterBatch | None) -> Commit:
+        """Record a version for a merge that has changed no row, instead of committing this plan."""
+        commit = commit_files(store, [], batch, as_overwrite(point, point.ends), EMPTY_MERGE)
         self.abort(store)
         return commit
 

@@ -22,6 +22,7 @@ import pyarrow as pa
 from jjq.access.partitioning import partition_of_each
 from jjq.access.topic_state import TopicState
 from jjq.base.checks import counted, short_repr
+from jjq.base.suggestions import add_key_hint
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED, without_deleted
 from jjq.columns.schema import RAW_SCHEMA
@@ -137,15 +138,18 @@ def check_placement(topic: TopicState, slices: Sequence[Slice], read: ReadSlices
 def report_keyless(topic: TopicState, partition: int, offsets: pa.Array, *, skip: bool) -> None:
     """Raises InvalidArgument for records without a key or, with `skip`, logs them."""
     if not skip:
+        hint = Hint(
+            "to get all records, use read().read_all() or to_pandas(); to leave such records out, pass on_data_loss='skip'",
+            cli=f"to get all records, run `jjq export {topic.name}`; to leave such records out, add --on-data-loss skip",
+            http="to get all records, use the route /records; to leave such records out, add on_data_loss=skip",
+            spark="to get all records, remove latestByKey; to leave such records out, set failOnDataLoss to false",
+        )
+        if topic.schema is not None:
+            hint = Hint(*(f"{first}; {second}" for first, second in zip(add_key_hint(topic.name), hint, strict=True)))
         raise InvalidArgument(
             f"the record at offset {offsets[0]} of partition {partition} of topic {topic.name!r} has no key, so the "
             "topic cannot be read by key",
-            hint=Hint(
-                "to get all records, use read().read_all() or to_pandas(); to leave such records out, pass on_data_loss='skip'",
-                cli=f"to get all records, run `jjq export {topic.name}`; to leave such records out, add --on-data-loss skip",
-                http="to get all records, use the route /records; to leave such records out, add on_data_loss=skip",
-                spark="to get all records, remove latestByKey; to leave such records out, set failOnDataLoss to false",
-            ),
+            hint=hint,
         )
     count = counted(len(offsets), "record")
     _log.warning("skipped %s without a key in partition %d of topic %r", count, partition, topic.name)

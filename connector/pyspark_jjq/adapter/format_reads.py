@@ -27,7 +27,7 @@ from pyspark_jjq.options.parse import SourceOptions, parse_source, warn_ignored
 from pyspark_jjq.read import ranges, scans
 from pyspark_jjq.read.layouts import layout_of, of_sizes
 from pyspark_jjq.read.offsets import StreamPosition, TopicPositions
-from pyspark_jjq.read.reader import BatchReader, fill_tasks
+from pyspark_jjq.read.reader import BatchReader, fill_tasks, warn_of_added_key
 from pyspark_jjq.read.rows import RowFormat
 from pyspark_jjq.session_tables import options_for_read, warn_about_read
 from pyspark_jjq.stores import TopicView, fetch_views, open_store, open_topics, pinned_topic, view_of, with_retries
@@ -110,6 +110,7 @@ class FormatReader(_FixedReader, QueryReader):
         if not request["moment"]:
             warn_ignored(() if read.is_schema_inferred else options.ignored_names)
             warn_about_read(read.raw_options, read.schema)
+            warn_of_added_key(topics, options)
             unpruned_rows = RowFormat.of(topics, read.schema, options)
             self.first_use = with_retries(lambda: _fix_first_use(options, topics, unpruned_rows))
         starting = Instant(self.first_use.starting) if self.first_use.starting else None

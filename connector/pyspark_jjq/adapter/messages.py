@@ -85,6 +85,9 @@ class StreamRequest(ReadRequest, total=False):
     # Of a finished micro-batch:
     checkpoint: str
     source_offsets: list[str]
+    # Of a query whose sink may commit to a store:
+    job: str  # its name, or that of its application
+    target: str | None
 
 
 class WriteRequest(Request, total=False):
@@ -118,6 +121,7 @@ class WriteRequest(Request, total=False):
     matched_by: list[str]  # the columns that a MERGE's ON compares with its source
     sql_name: str  # of a MERGE's target
     selected_by: list[str]
+    has_empty_source: bool  # in the commit of a MERGE; see MergeRule.java
     # Its streaming query:
     streaming: bool
     query_id: str

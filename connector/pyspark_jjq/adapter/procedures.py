@@ -81,11 +81,12 @@ def _restore(store: Store, topic: Topic, version: int | None = None, time_us: in
     store.restore_topic(topic.name, restore_time, version=version)
 
 
-def _maintain(store: Store, topic: Topic) -> dict[str, Any]:
+def _maintain(store: Store, topic: Topic, optimizes: bool = False) -> dict[str, Any]:
     """Run the store's maintenance. Return how the table's files have changed, and what the caller should warn of."""
     old_ids = {segment.id for segment in topic.segments()}
     deadline = time.monotonic() + _BUSY_S
-    while (report := store.maintain()).busy and time.monotonic() < deadline:
+    optimized_id = topic.id if optimizes else None
+    while (report := store.backend.maintain(None, None, optimized_id)).busy and time.monotonic() < deadline:
         time.sleep(0.2)
     new_ids = {segment.id for segment in store.topic(topic.name).segments()}
     return {

@@ -185,8 +185,11 @@ def _open_stream(options: Mapping[str, str], schema: StructType, *, inferred: bo
 def stream_reader(stream: AdapterStream, request: ReadRequest) -> Answer:
     """Return the reader of a micro-batch. If the request has `used`, the reader reads only those columns."""
     rows = stream.rows
+    used_schema = rows.schema
     if "used" in request:
-        rows = prune_columns(rows, StructType.fromJson(json.loads(request["used"])))
+        used_schema = StructType.fromJson(json.loads(request["used"]))
+        rows = prune_columns(rows, used_schema)
+    stream.use_columns(used_schema)
     return Answer(_read_format(request, rows.schema), MicroBatchReader(stream.options, rows, stream.policy))
 
 

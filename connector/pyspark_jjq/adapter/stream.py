@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -10,15 +11,17 @@ import pyarrow as pa
 from pyspark.sql.datasource import InputPartition
 from pyspark.sql.types import IntegerType, StructField, StructType
 
-from jjq import Forbidden, JjqError, Store, StoreReadOnly
-from jjq.integration import column_paths
+from jjq import Forbidden, JjqError, Store, StoreReadOnly, Topic
+from jjq.integration import QuerySource, column_paths
 from pyspark_jjq import versions
+from pyspark_jjq.adapter.messages import StreamRequest
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read.ranges import LossPolicy
 from pyspark_jjq.read.reader import read_slices
 from pyspark_jjq.read.resuming import ResumingStreamReader
 from pyspark_jjq.read.rows import RowFormat
 from pyspark_jjq.read.selection_keys import with_selection
+from pyspark_jjq.read.stream import NO_OFFSETS
 from pyspark_jjq.resume_tokens import position_in
 from pyspark_jjq.stores import open_store, with_retries
 from pyspark_jjq.write.checkpoints import location_digest
@@ -30,6 +33,10 @@ Json = dict[str, object]
 
 class AdapterStream(ResumingStreamReader):
     _may_report = True
+
+    def __init__(self, options: SourceOptions, rows: RowFormat, topics: Sequence[Topic]) -> None:
+        super().__init__(options, rows, topics)
+        self._planner.new_columns.used_schema = None
 
     @property
     def max_rows(self) -> int | None:
@@ -55,6 +62,19 @@ class AdapterStream(ResumingStreamReader):
 
     def report_running(self, query_id: str) -> None:
         self._report(lambda store: store.backend.jobs().clear_failure(query_id, self.options.resume_writer))
+
+    def report_start(self, request: StreamRequest, *, has_failed: bool) -> None:
+        """Tell the store that a query has failed in its first micro-batch, or that it runs."""
+        has_finished_batch = set(request["source_offsets"]) != {"-"}
+        if "job" not in request or (has_failed and has_finished_batch):
+            return
+        source = QuerySource(request["job"], str(self.options.selection), request["target"])
+        start = self._checkpoint.offsets or NO_OFFSETS
+        offsets = position_in(json.dumps(start.to_json())) if has_failed else None
+        self._report(lambda store: store.backend.jobs().set_failed_start(source, request["query_id"], offsets))
+
+    def use_columns(self, used_schema: StructType) -> None:
+        self._planner.new_columns.set_used_schema(used_schema)
 
     def _report(self, send: Callable[[Store], None]) -> None:
         """Send a report for the query's status. A failure does not stop the query."""

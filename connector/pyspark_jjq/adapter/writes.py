@@ -32,7 +32,7 @@ from pyspark_jjq.adapter.options import CatalogOptions, merges_schema
 from pyspark_jjq.adapter.table import CatalogTable
 from pyspark_jjq.options.parse import parse_sink, parse_source
 from pyspark_jjq.stores import find_topic, open_store
-from pyspark_jjq.write import writer
+from pyspark_jjq.write import notices, writer
 from pyspark_jjq.write.checkpoints import LoggedBatch
 from pyspark_jjq.write.destination import Destination
 from pyspark_jjq.write.identity import QUERY_ID, RUN_ID, SOURCE_OPTION, run_id_of
@@ -41,6 +41,7 @@ from pyspark_jjq.write.planning import Statement
 from pyspark_jjq.write.transactions import batch_owner
 
 _ASYNC_PROGRESS = "asyncprogresstrackingenabled"
+_USER_METADATA = "spark.databricks.delta.commitInfo.userMetadata"
 
 
 def begin(request: WriteRequest) -> dict[str, Any]:
@@ -118,6 +119,8 @@ def batch_writer(text: str, schema: StructType) -> writer.BatchWriter:
         overwrites_partitions=_overwrites_partitions(request),
     )
     table_writer = writer.BatchWriter(_writer_options(request), schema, overwrite, statement)
+    if table.call == "merge":
+        table_writer.target = replace(table_writer.target, empty_merge_at=statement.read_at)
     store = store_of(request)
     with table_writer.target.plan.aborting(store):
         if (overwrite or statement.draft) and (topic := find_topic(store, request["table"]["topic"])):
@@ -125,6 +128,11 @@ def batch_writer(text: str, schema: StructType) -> writer.BatchWriter:
             if None in own_reads:
                 warn_of_unknown_read(topic.row.table_id, topic.name)
     return table_writer
+
+
+def forget_empty_merge(table_writer: writer.BatchWriter | writer.StreamWriter) -> None:
+    """Let a merge that changes no row write no version, because its source has turned out to be empty."""
+    table_writer.target = replace(table_writer.target, empty_merge_at=None)
 
 
 def _key_statement(request: WriteRequest) -> str | None:
@@ -261,6 +269,8 @@ def batch_of(request: WriteRequest) -> WriterBatch | None:
 
 def _writer_options(request: WriteRequest) -> dict[str, str]:
     """Return a write's sink options. For a micro-batch, add what Spark's offset log records about its input."""
+    if request.get("session", {}).get(_USER_METADATA):
+        notices.warn_setting_ignored(_USER_METADATA)
     if "offset_log" not in request:
         return sink_options_of(request)
     log_entry = request["offset_log"].encode()

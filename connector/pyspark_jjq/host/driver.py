@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 import pyarrow as pa
 from pyspark.sql.datasource import DataSourceReader, InputPartition
 
-from pyspark_jjq.adapter import requests
+from pyspark_jjq.adapter import requests, writes
 from pyspark_jjq.adapter.messages import StreamRequest, WriteRequest
 from pyspark_jjq.adapter.options import CatalogOptions
 from pyspark_jjq.adapter.scan import EMPTY_TASK, QueryReader
@@ -53,6 +53,8 @@ class DriverCalls:
                 # A micro-batch plans its commit again, because its tasks may have created or changed the topic.
                 writer = message.load(0) or requests.writer(request)
                 outputs = [message.load(index) for index in range(1, len(message.attachments))]
+                if request.get("has_empty_source"):
+                    writes.forget_empty_merge(writer)
                 with corrections_at(lambda: writer.options.path):
                     getattr(writer, step)(outputs, *([request["batch"]] if "batch" in request else []))
                 return Message()
@@ -94,8 +96,10 @@ class DriverCalls:
                 stream.report_finished(request["query_id"], request["checkpoint"], request["source_offsets"])
             case "failed":
                 stream.report_failed(request["query_id"], request["checkpoint"], request["source_offsets"])
+                stream.report_start(request, has_failed=True)
             case "running":
                 stream.report_running(request["query_id"])
+                stream.report_start(request, has_failed=False)
             case "watermark":
                 stream.expect_watermark()
             case "commit":

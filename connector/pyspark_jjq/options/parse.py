@@ -46,6 +46,7 @@ TOPIC_SETTINGS = {"retention": "retention", "retentionBytes": "retention_bytes",
 # Options that Spark itself adds, that Kafka's sink accepts and ignores, or that concern partition columns.
 _SPARK_OPTIONS = frozenset(
     {"checkpointlocation", "queryname", "outputmode", "includeheaders", "partitionoverwritemode"}
+    | {"__v1_save_as_table_overwrite"}  # with Delta Lake's jars
 )
 _CHECKPOINT = "checkpointLocation"
 _BROKER_SCHEMES = ("jjq://", "jjq+tls://")
@@ -123,6 +124,7 @@ class SourceOptions:
     async_progress: bool = False
     where: str | None = None
     latest_by_key: bool = False
+    sets_latest_by_key: bool = False  # to either value
     include_deletes: bool = False
     change_feed: bool = False
     by_version: bool = False  # it has startingVersion or endingVersion
@@ -212,6 +214,7 @@ def parse_source(options: Mapping[str, str]) -> SourceOptions:
         include_headers=_parse_bool(by_name, "includeHeaders", False),
         where=by_name.get("where"),
         latest_by_key=_parse_bool(by_name, "latestByKey", False),
+        sets_latest_by_key="latestbykey" in by_name,
         include_deletes=_parse_bool(by_name, "includeDeletes", False),
         change_feed=change_feed,
         by_version=has_feed_versions(by_name),

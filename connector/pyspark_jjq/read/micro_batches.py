@@ -48,7 +48,7 @@ class MicroBatchPlanner:
         self.options = options
         self.rows = rows
         self.policy = policy
-        self._new_columns = NewColumns(options, rows, topics)
+        self.new_columns = NewColumns(options, rows, topics)
         self._replay: BacklogReplay | None = None
         self._removals = RemovalWatch()
         self._checked_from: dict[
@@ -116,7 +116,7 @@ class MicroBatchPlanner:
                     report_erased_times(
                         open_store(self.options.path).topic_by_id(view.id), times, unread_ranges, self.policy
                     )
-        self._new_columns.check(log_slice for group in slices for log_slice in group)
+        self.new_columns.check(log_slice for group in slices for log_slice in group)
         return [PlannedRead(unpruned_ranges, slices, time_range=times)]
 
     def _plan_offsets(self, start: StreamOffsets, end: StreamOffsets) -> list[PlannedRead]:
@@ -131,7 +131,7 @@ class MicroBatchPlanner:
                 slices += prune_slices(self.options, self.rows, view, records)
                 table_scans += topic_scans
         logs = [*slices, *(table.pieces for table in table_scans)]
-        self._new_columns.check(log_slice for log in logs for log_slice in log)
+        self.new_columns.check(log_slice for log in logs for log_slice in log)
         return [PlannedRead(unpruned_ranges, slices, table_scans)]
 
     @contextlib.contextmanager

@@ -6,6 +6,7 @@ import logging
 from collections.abc import Iterable, Iterator, Sequence
 
 import pyarrow as pa
+from pyspark.sql.types import DataType, StructType
 
 from jjq import SchemaMismatch, Slice, Topic, TopicDeleted
 from jjq.integration import DELETED
@@ -21,12 +22,15 @@ class NewColumns:
     """Warns once about each dropped column, or raises with failOnNewColumns.
 
     Slices carry their schema version, so a topic is looked up only when a micro-batch has records of a newer one.
+    A query that leaves out some columns, or some fields of a struct, is only informed of new ones there.
     """
 
     def __init__(self, options: SourceOptions, rows: RowFormat, topics: Sequence[Topic]) -> None:
         self._options = options
         self._rows = rows
         self._has_declared_schema = not rows.is_schema_inferred and not is_table(rows.schema)
+        self.used_schema: StructType | None = rows.schema  # None until the adapter has seen the query's plan
+        self._pending_reports: list[tuple[Topic, Sequence[str]]] = []
         self._checked_versions: dict[str, int] = {}  # by topic ID, the last version that was checked
         self._accepted_names: dict[str, set[str]] = {}
         for topic in topics:
@@ -35,6 +39,11 @@ class NewColumns:
             if not dropped_names or (self._has_declared_schema and not options.fail_on_new_columns):
                 self._checked_versions[topic.id] = topic.schema_version
                 self._accepted_names[topic.id] = set(dropped_names)
+
+    def set_used_schema(self, used_schema: StructType) -> None:
+        self.used_schema = used_schema
+        while self._pending_reports:
+            self._report_dropped(*self._pending_reports.pop(0))
 
     def check(self, slices: Iterable[Slice]) -> None:
         """Check the slices of a micro-batch before it is read. Raises SchemaMismatch."""
@@ -80,7 +89,26 @@ class NewColumns:
             advice = "call load() again and restart the query from its checkpoint"
         if self._options.fail_on_new_columns:
             raise SchemaMismatch(f"{problem}; {advice}", topic=topic.name, columns=list(dropped_names))
-        log.warning("%s, so those values are dropped; %s. Set failOnNewColumns to stop instead", problem, advice)
+        if self.used_schema is None:
+            self._pending_reports.append((topic, dropped_names))
+            return
+        stored_names = {field.name.lower() for field in topic.schema or () if field.name != DELETED}
+        columns = StructType([field for field in self._rows.schema if field.name.lower() in stored_names])
+        is_wanted = any(_uses_siblings(name, columns, self.used_schema) for name in dropped_names)
+        level = logging.WARNING if is_wanted else logging.INFO
+        log.log(level, "%s, so those values are dropped; %s. Set failOnNewColumns to stop instead", problem, advice)
+
+
+def _uses_siblings(path: str, read_type: DataType, used_type: DataType) -> bool:
+    """Return whether a query uses all the columns, or all the fields of a struct, beside a new one at this path."""
+    if not (isinstance(read_type, StructType) and isinstance(used_type, StructType)):
+        return True  # a list or map is used whole
+    for field in read_type:
+        if path.lower().startswith(f"{field.name.lower()}."):
+            inner_path = path[len(field.name) + 1 :]
+            is_used = field.name in used_type.names
+            return is_used and _uses_siblings(inner_path, field.dataType, used_type[field.name].dataType)
+    return set(read_type.names) <= set(used_type.names)
 
 
 def _dropped_fields(path: str, stored_type: pa.DataType, read_type: pa.DataType) -> Iterator[str]:

@@ -7,6 +7,7 @@ store itself.
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
 import logging
 import zlib
@@ -240,6 +241,24 @@ def _read_times(
     if skips_nulls and log.may_have_replanned():  # a redaction may have replaced the planned files
         read_ranges = [(chunk.partition, chunk.start, chunk.end) for chunk in slices]
         report_erased_times(_open_in_task(options).topic_by_id(slices[0].topic_id), times, read_ranges, policy)
+
+
+def warn_of_added_key(topics: Sequence[Topic], options: SourceOptions) -> None:
+    """Warn that a batch read may still expect the rows that a table had without its key, and not their changes."""
+    if options.sets_latest_by_key or options.change_feed or options.starting not in (None, EARLIEST):
+        return
+    for topic in topics:
+        if topic.key and "key" in topic.row.swap.changed_settings:
+            _warn_of_changes(topic.id, topic.name)
+
+
+@functools.lru_cache(1024)
+def _warn_of_changes(topic_id: str, name: str) -> None:
+    _log.warning(
+        'topic %r has been given a key, so this format("jjq") read includes old versions of its rows, and deletes. For '
+        'its current rows, add .option("latestByKey", True); for its changes without this warning, set that to False',
+        name,
+    )
 
 
 def _range_of(table: Divided) -> Slice:

@@ -49,6 +49,7 @@ class RealTimeSource(BaseStreamReader):
         self._batch_count = 0
         self._driver_path = DriverPath.of(options.path)
         self._new_columns = NewColumns(options, rows, [topic])
+        self._new_columns.set_used_schema(sent_rows.schema)
 
     def begin(self, index: int, count: int, start: dict[str, Any], latest: dict[str, Any]) -> None:
         """Begin a batch as task `index` of `count`, at the offsets `start`.

@@ -32,8 +32,8 @@ class OptimizeBuilder:
         return self
 
     def executeCompaction(self) -> DataFrame:
-        """Run maintenance, which merges small files. Return the numbers of the table's added and removed files."""
-        report = _maintain(self._name)
+        """Run maintenance, and merge all of the table's small files. Return how many files were added and removed."""
+        report = _maintain(self._name, optimizes=True)
         metrics = {"numFilesAdded": report["added_files"], "numFilesRemoved": report["removed_files"]}
         return results.to_frame(self._name.spark, results.OPTIMIZE, [{"metrics": metrics}])
 
@@ -70,8 +70,8 @@ def _retention_advice(name: CatalogName, report: dict[str, Any]) -> str:
     )
 
 
-def _maintain(name: CatalogName) -> dict[str, Any]:
-    report: dict[str, Any] = name.call("maintain")  # a repeat is harmless
+def _maintain(name: CatalogName, **arguments: bool) -> dict[str, Any]:
+    report: dict[str, Any] = name.call("maintain", **arguments)  # a repeat is harmless
     for problem in report["problems"]:
         log.warning("the maintenance of table %s is incomplete: %s", name.sql, problem)
     return report

@@ -28,6 +28,7 @@ from pyspark_jjq.tables.assignments import (
     target_path,
     to_column,
 )
+from pyspark_jjq.tables.conflicts import reporting_conflicts
 from pyspark_jjq.tables.conversions import Converter
 from pyspark_jjq.tables.evolution import missing_columns
 from pyspark_jjq.tables.sql_text import quote_name
@@ -121,6 +122,7 @@ class MergeBuilder:
         """Add the source's columns that the clauses assign, if the table lacks them."""
         return replace(self, _evolves=True)
 
+    @reporting_conflicts()
     def execute(self) -> DataFrame:
         """Run the merge, and return one row with the numbers of affected, updated, deleted and inserted rows."""
         if not self._clauses:

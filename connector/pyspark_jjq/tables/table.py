@@ -14,6 +14,7 @@ from jjq.integration import short_repr
 from pyspark_jjq.tables import maintenance, results
 from pyspark_jjq.tables.assignments import Assignments, Expression, check_assignments, check_condition
 from pyspark_jjq.tables.catalog_name import NO_PATHS, CatalogName
+from pyspark_jjq.tables.conflicts import reporting_conflicts
 from pyspark_jjq.tables.conversions import Converter
 from pyspark_jjq.tables.definition import TableBuilder
 from pyspark_jjq.tables.maintenance import OptimizeBuilder
@@ -28,6 +29,7 @@ class Table:
     """A table of a jjq catalog, with the calls of Delta Lake's `DeltaTable`. Get one with `forName` or `create`.
 
     A condition or value is SQL text or a Column. Each call is one statement of the catalog, and has its guarantees.
+    A conflict with another writer raises an AnalysisException that is also a `jjq.CommitConflict`.
     """
 
     def __init__(self, target: Target) -> None:
@@ -94,6 +96,7 @@ class Table:
             raise InvalidArgument('a merge needs a condition, such as "t.id = s.id"')
         return MergeBuilder(self._target, source, condition)
 
+    @reporting_conflicts()
     def update(self, condition: Expression | None = None, set: Assignments | None = None) -> None:
         """Give new values to the columns in `set`, in the rows that match `condition`, or else in all rows."""
         condition = check_condition(condition)
@@ -112,6 +115,7 @@ class Table:
         terms = [f"{name} = {value}\n" for name, value in text_assignments.items()]
         self._run_sql(f"UPDATE {self._target.sql} SET {', '.join(terms)}", condition)
 
+    @reporting_conflicts()
     def delete(self, condition: Expression | None = None) -> None:
         """Delete the rows that match `condition`, or else all rows."""
         if isinstance(check_condition(condition), Column):
@@ -159,6 +163,7 @@ class Table:
             raise InvalidArgument(f"timestamp must be text such as '2027-01-31 12:00:00', not {short_repr(timestamp)}")
         return self._restore(time_us=time_us)
 
+    @reporting_conflicts()
     def _restore(self, **state: int) -> DataFrame:
         self._name.run("restore", **state)
         description = self._name.call("describe")

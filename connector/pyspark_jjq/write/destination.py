@@ -16,6 +16,7 @@ from jjq import (
     Commit,
     Forbidden,
     InvalidArgument,
+    ReadPoint,
     SchemaMismatch,
     Stage,
     StagedFile,
@@ -94,6 +95,7 @@ class Destination(abc.ABC):
     ignores_timestamps: bool = False  # the frame has record times, but the topic assigns its own
     ignored_settings: str = ""  # the options for a new topic that differ from the existing one
     details: WriteDetails | None = None  # of the version, without the counts
+    empty_merge_at: ReadPoint | None = None  # the read point of a merge that gets a version even if it changes no row
 
     @property
     def knows_partitioning(self) -> bool:
@@ -187,6 +189,8 @@ class Destination(abc.ABC):
     ) -> Commit:
         if self.details is not None:
             store = with_details(store, count_changes(self.details, files, summaries))
+        if self.empty_merge_at is not None and not files:
+            return self.plan.commit_empty_merge(store, self.empty_merge_at, batch)
         if self.guard is None:
             return self.plan.commit(store, files, batch, summaries)
         return self.guard.commit(self.plan, store, files, batch, summaries, session)

@@ -26,6 +26,7 @@ from jjq.integration import (
     match_names,
     merge_schemas,
     plan_append,
+    topic_key_statement,
 )
 from pyspark_jjq.options.parse import TOPIC_SETTINGS, SinkOptions
 from pyspark_jjq.schemas import check_details, topic_schema
@@ -165,8 +166,8 @@ def _with_other_columns(options: SinkOptions, schema: StructType, topic: Topic) 
 def _check_accepts_deletes(options: SinkOptions, is_keyed: bool) -> None:
     if options.delete_column is not None and not is_keyed:
         raise InvalidArgument(
-            f"deleteColumn needs a declared key, which topic {options.topic!r} lacks; write to a new topic with "
-            '.option("key", "id")'
+            f"deleteColumn needs a declared key, which topic {options.topic!r} lacks; add one with "
+            f'{topic_key_statement(str(options.topic))}, or write to a new topic with .option("key", "id")'
         )
 
 

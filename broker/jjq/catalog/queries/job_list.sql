@@ -1,6 +1,7 @@
 -- name: job_entries
 SELECT key, value FROM meta WHERE (key > 'exports ' AND key < 'exports!') OR (key > 'unlisted ' AND key < 'unlisted!')
 OR (key > 'progress ' AND key < 'progress!') OR (key > 'failure ' AND key < 'failure!')
+OR (key > 'failed start ' AND key < 'failed start!')
 
 -- name: last_dead_letters
 -- The kind and ID of each reader, or a pipe's name, with the time of its last dead letter and a channel's topic for them.

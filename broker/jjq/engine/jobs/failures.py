@@ -7,11 +7,14 @@ counts until that start, or until the query finishes a micro-batch.
 from __future__ import annotations
 
 import contextlib
+import hashlib
+import json
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from jjq.access.stage import CommitRequest
+from jjq.api.jobs import QuerySource
 from jjq.base.checks import check_list
-from jjq.catalog.job_list import JobListCatalog, QueryFailure
+from jjq.catalog.job_list import FailedStart, JobListCatalog, QueryFailure
 from jjq.catalog.meta_keys import Meta
 from jjq.catalog.writers import BatchRecord, last_batches, writer_lookup
 from jjq.engine.jobs.queries import check_query_id, check_targets
@@ -21,6 +24,7 @@ from jjq.model import check_name
 from jjq.storage.context import Context
 
 _NO_OFFSETS = "-"  # of a source that has finished no micro-batch
+_MAX_NAME_LENGTH = 1000
 
 
 @contextlib.contextmanager
@@ -92,6 +96,21 @@ class QueryFailures:
         rows = self._driver.rows("failed_writers", query_id=check_query_id(query_id), writer=writer)
         if rows:
             self._save(self._last_commits(name for (name,) in rows), None)
+
+    def set_start(self, source: QuerySource, query_id: str, start_offsets: str | None) -> None:
+        """See `Jobs.set_failed_start`. A later failure of the same job replaces the entry."""
+        self._context.check_open(write=True)
+        check_list([source.name, source.topics, source.target or "", start_offsets or ""], str, "expected text")
+        job_id = "start-" + hashlib.sha256(json.dumps(source).encode()).hexdigest()[:12]
+        if start_offsets is None:
+            if self._context.catalog.meta(Meta.FAILED_START.key(job_id)) is not None:
+                self._check_target(source.target)
+                self._catalog.set_failed_start(job_id, None)
+        elif not last_batches(self._driver, check_query_id(query_id)):
+            self._check_target(source.target)
+            name = source.name[:_MAX_NAME_LENGTH].encode(errors="backslashreplace").decode()
+            start = FailedStart(job_id, name, source.target, query_id, start_offsets, self._context.now_us())
+            self._catalog.set_failed_start(job_id, start)
 
     def _was_refused(self, last_commit: BatchRecord) -> bool:
         failure = self._catalog.failure(last_commit.writer)

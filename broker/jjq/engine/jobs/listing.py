@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from jjq.api.jobs import ExportRun, JobStats, topics_of
+from jjq.api.jobs import ExportRun, JobStats, QuerySource, topics_of
 from jjq.base.checks import check_int, check_list, short_repr
 from jjq.catalog.job_list import ExportRecord, JobListCatalog
 from jjq.catalog.meta_keys import Meta
 from jjq.config import MAX_PARTITIONS
+from jjq.engine.jobs.failed_starts import with_failed_starts
 from jjq.engine.jobs.failures import QueryFailures
 from jjq.engine.jobs.queries import load_queries, record_progress
 from jjq.engine.jobs.redeployments import Deployment, without_superseded
@@ -38,7 +39,7 @@ class EngineJobs:
         exports = [export for export in entries.exports if not export.is_retired]
         queries = load_queries(self._context.catalog.driver, entries.progress)
         queries = [query.with_failure(entries.failures.get(query.writer)) for query in queries]
-        if not exports and not queries:
+        if not exports and not queries and not entries.failed_starts:
             return []
 
         tables = TopicListing(self._context)
@@ -49,6 +50,7 @@ class EngineJobs:
             for deployment in without_superseded(deployments, now)
             if deployment.query.written_at > entries.retired_writers.get(deployment.query.writer, 0)
         ]
+        listed_deployments = with_failed_starts(tables, listed_deployments, deployments, entries.failed_starts)
         rows = [tables.find_current(export.origin) for export in exports]
         rows += [source.row for deployment in listed_deployments for source in deployment.sources]
         tables.load_offsets({row.name for row in rows if row is not None})
@@ -64,7 +66,11 @@ class EngineJobs:
             if query.writer == job_id:
                 self._context.catalog.set_meta(Meta.UNLISTED.key(job_id), str(query.written_at))
                 return True
-        for export in self._catalog.entries().exports:
+        entries = self._catalog.entries()
+        if any(start.id == job_id for start in entries.failed_starts):
+            self._catalog.set_failed_start(job_id, None)
+            return True
+        for export in entries.exports:
             if export.id == job_id:
                 self._catalog.retire_export(export)
                 return True
@@ -98,6 +104,9 @@ class EngineJobs:
 
     def clear_failure(self, query_id: str, resumed_writer: str | None) -> None:
         QueryFailures(self._context).clear(query_id, resumed_writer)
+
+    def set_failed_start(self, source: QuerySource, query_id: str, start_offsets: str | None) -> None:
+        QueryFailures(self._context).set_start(source, query_id, start_offsets)
 
 
 def _select_latest_jobs(jobs: list[MeasuredJob | None], topic: str | None) -> list[MeasuredJob]:

@@ -24,6 +24,14 @@ _STATE_MESSAGES = {
 }
 _FAILED_MESSAGE = "its last run ended with an error; see the log of its Spark driver"
 _REFUSED_MESSAGE = "the store refused its last micro-batch; the error in its Spark driver's log says how to continue"
+_REPLACED_MESSAGE = (
+    "its source {} was corrected or replaced after its last commit, so its next run fails with DataLoss; to get the "
+    "new rows, empty its target, reset any writerId or txnAppId and use a new checkpoint, or else set skipChangeCommits"
+)
+_DENIED_MESSAGE = (
+    "a query with this subscriber has read further, but does not move it, because it belongs to an earlier job; if "
+    "that job has ended, run the `jjq writer retire` in the query's log, and otherwise give the query another subscriber"
+)
 
 
 @dataclass
@@ -40,6 +48,7 @@ class _ReaderStatus:
     has_recent_dead_letters: bool = False
     failure: QueryFailure | None = None
     is_outdated: bool = False
+    replaced_sources: Sequence[str | None] = ()
     halt: str | None = None  # paused, stopped or delayed
     halt_reason: str | None = None
     warnings: Sequence[str] = ()
@@ -78,6 +87,8 @@ class _ReaderStatus:
             yield {"code": "lost", "message": f"{self.lost:,} of its records had been deleted before it read them"}
         if self.is_outdated:
             yield {"code": "outdated", "message": "it has rows that were since corrected or erased; export it again"}
+        if self.replaced_sources:
+            yield {"code": "outdated", "message": _REPLACED_MESSAGE.format(", ".join(map(repr, self.replaced_sources)))}
         for warning in self.warnings:
             yield {"code": "warning", "message": warning}
         if self.has_recent_dead_letters:
@@ -93,7 +104,7 @@ def describe_readers(
     """Returns the status of the readers in `stats`. In `broker_timed_topics`, a record's age is its waiting time."""
     readers = [_job_status(measured_job) for measured_job in jobs]
     readers += [_pipe_status(pipe) for pipe in stats["pipes"]]
-    readers += [_subscriber_status(subscriber, broker_timed_topics) for subscriber in stats["subscribers"]]
+    readers += [_subscriber_status(subscriber, broker_timed_topics, jobs) for subscriber in stats["subscribers"]]
     readers += _channel_statuses(context, stats, broker_timed_topics)
     readers += [_group_status(group) for group in stats["groups"]]
     _find_recent_dead_letters(context, [reader for reader in readers if reader.dead])
@@ -113,6 +124,7 @@ def _job_status(measured_job: MeasuredJob) -> _ReaderStatus:
         **{key: job[key] for key in copied_keys},
         failure=measured_job.failure,
         is_outdated=job["outdated"],
+        replaced_sources=[source.name for source in measured_job.sources if source.is_replaced],
         waiting_s=measured_job.undated_waiting_s,
         unknown_s=measured_job.unknown_s,
         backlogs=measured_job.backlogs,
@@ -141,15 +153,28 @@ def _pipe_status(pipe: StatsEntry) -> _ReaderStatus:
     return reader
 
 
-def _subscriber_status(subscriber: StatsEntry, broker_timed_topics: Collection[str]) -> _ReaderStatus:
+def _subscriber_status(
+    subscriber: StatsEntry, broker_timed_topics: Collection[str], jobs: Sequence[MeasuredJob]
+) -> _ReaderStatus:
     reader = _new_status(
         "subscriber", subscriber["topic"], subscriber["name"], subscriber["records"], subscriber["lost"]
     )
+    if any(_has_left_behind(measured_job, subscriber) for measured_job in jobs):
+        reader.warnings = [_DENIED_MESSAGE]
     if subscriber["topic"] in broker_timed_topics and subscriber["seconds"] is not None:
         reader.waiting_s = subscriber["seconds"]
     else:
         reader.positions = _parse_positions(subscriber)
     return reader
+
+
+def _has_left_behind(measured_job: MeasuredJob, subscriber: StatsEntry) -> bool:
+    """Returns whether a query names a subscriber that it may not move, and has read past it."""
+    if subscriber["name"] not in measured_job.denied_subscribers:
+        return False
+    cursors = _parse_positions(subscriber)
+    sources = [source for source in measured_job.sources if source.name == subscriber["topic"]]
+    return any(offset > cursors.get(p, offset) for source in sources for p, offset in source.positions.items())
 
 
 def _group_status(group: StatsEntry) -> _ReaderStatus:

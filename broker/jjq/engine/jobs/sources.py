@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Literal
 
 import pyarrow as pa
@@ -27,6 +27,7 @@ class JobSource:
     row: TopicRow | None = None
     topic_id: str = ""
     positions: dict[int, int] = field(default_factory=dict)
+    is_replaced: bool = False  # since the last commit, in a way that the query does not follow
 
 
 def query_sources(tables: TopicListing, progress: QueryProgress) -> list[JobSource]:
@@ -46,6 +47,7 @@ def query_sources(tables: TopicListing, progress: QueryProgress) -> list[JobSour
 
 
 def _merge_positions(merged_source: JobSource, other_source: JobSource) -> None:
+    merged_source.is_replaced |= other_source.is_replaced
     for partition, offset in other_source.positions.items():
         merged_source.positions[partition] = min(offset, merged_source.positions.get(partition, offset))
 
@@ -58,7 +60,10 @@ def _sources_in(tables: TopicListing, offsets: str, finished_at: int) -> list[Jo
     logged_offsets = json.loads(offsets)
     unselected_names = unselected_topics_in(offsets)
     selected_topics = [topic for topic in topics if topic.name not in unselected_names]
-    sources = [_topic_source(tables, topic, finished_at) for topic in selected_topics]
+    sources = []
+    for topic in selected_topics:
+        skips_corrections = "version" in logged_offsets["topics"][topic.name]
+        sources.append(_topic_source(tables, topic, finished_at, skips_corrections))
 
     assignments = logged_offsets.get("assigned")
     if isinstance(assignments, dict):
@@ -73,13 +78,14 @@ def _sources_in(tables: TopicListing, offsets: str, finished_at: int) -> list[Jo
     return sources or [JobSource("other")]
 
 
-def _topic_source(tables: TopicListing, topic: ReadTopic, finished_at: int) -> JobSource:
+def _topic_source(tables: TopicListing, topic: ReadTopic, finished_at: int, skips_corrections: bool) -> JobSource:
     row = tables.find_current(topic.id, topic.name)
     if row is not None:
-        return source_at(row, topic.id, dict(topic.offsets))
+        is_replaced = row.id != topic.id and not skips_corrections
+        return replace(source_at(row, topic.id, dict(topic.offsets)), is_replaced=is_replaced)
     row = tables.find_recreated(topic.name, since=finished_at)
     if row is not None:
-        return _unread_source(row)
+        return replace(_unread_source(row), is_replaced=True)
     return JobSource("unknown", topic.name)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 from itertools import islice
 from typing import Literal, NamedTuple
@@ -14,6 +15,7 @@ from jjq.engine.jobs.rule import BEHIND_S, judge_lag
 from jjq.engine.jobs.sources import JobSource, source_at
 from jjq.engine.jobs.topic_listing import TopicListing
 from jjq.engine.jobs.waiting import ReaderBacklog, waiting_seconds
+from jjq.history.writer_names import WriterName
 from jjq.storage.context import Context
 
 
@@ -21,6 +23,8 @@ class MeasuredJob(NamedTuple):
     job: JobStats
     backlogs: list[ReaderBacklog]
     failure: QueryFailure | None = None
+    sources: Sequence[JobSource] = ()  # of a query
+    denied_subscribers: Sequence[str] = ()  # those that the query names, but that belong to another job
 
     @property
     def is_silent(self) -> bool:
@@ -119,7 +123,8 @@ def query_status(tables: TopicListing, query: QueryWriter, sources: list[JobSour
     if info.dead_letter is not None:
         row = tables.find_current(info.dead_letter.origin)
         status.dead_letter = None if row is None else row.name
-    return MeasuredJob(status.to_entry(now), backlogs, query.failure)
+    denied_names = () if WriterName(query.writer).is_copy else query.record.denied_subscribers
+    return MeasuredJob(status.to_entry(now), backlogs, query.failure, sources, denied_names)
 
 
 def export_status(tables: TopicListing, export: ExportRecord, now: int) -> MeasuredJob | None:

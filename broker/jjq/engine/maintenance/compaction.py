@@ -47,6 +47,7 @@ def plan_with_sizes(
     skipped_ids: frozenset[str],
     *,
     fewest_files: bool,
+    merges_all: bool = False,
 ) -> list[SegmentRun]:
     """Plans a partition as if its segments had these sizes, such as those before compression."""
     segments_by_id = {segment.uuid: segment for segment in segments}
@@ -56,7 +57,9 @@ def plan_with_sizes(
     ]
     return [
         replace(run, inputs=tuple(segments_by_id[segment.uuid] for segment in run.inputs))
-        for run in plan_partition(resized_segments, config, skipped_ids, fewest_files=fewest_files)
+        for run in plan_partition(
+            resized_segments, config, skipped_ids, fewest_files=fewest_files, merges_all=merges_all
+        )
     ]
 
 
@@ -70,18 +73,24 @@ def plan_alone(segments: Sequence[Segment], to_rewrite: Sequence[Segment]) -> li
 
 
 def plan_partition(
-    segments: Sequence[Segment], config: TopicConfig, skipped_ids: frozenset[str], *, fewest_files: bool
+    segments: Sequence[Segment],
+    config: TopicConfig,
+    skipped_ids: frozenset[str],
+    *,
+    fewest_files: bool,
+    merges_all: bool = False,
 ) -> list[SegmentRun]:
     """Plans a partition's rewrites, keeping the segments of different time periods apart.
 
-    A segment expires only with its last record, so merging across periods would keep old records for too long.
+    A segment expires only with its last record, so merging across periods would keep old records for too long. With
+    `merges_all`, even two small neighbours are merged.
     """
     planner = plan_fewest_files if fewest_files else plan
     segments_by_end = {segment.end: segment for segment in segments}
     return [
         replace(run, prefix_max_ts=_max_ts_before(segments_by_end.get(run.inputs[0].base), run.inputs[0]))
         for period_segments, has_ended in _group_by_period(segments, config)
-        for run in planner(period_segments, config.segment_bytes, skipped_ids, has_ended=has_ended)
+        for run in planner(period_segments, config.segment_bytes, skipped_ids, has_ended=has_ended or merges_all)
     ]
 
 

@@ -7,6 +7,7 @@ together, both across partitions. In a shared store, it claims a few partitions 
 from __future__ import annotations
 
 import contextlib
+import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
@@ -28,7 +29,7 @@ from jjq.storage.bucket.pack_downloads import PackDownloads
 from jjq.storage.bucket.reader import ColdReader
 from jjq.storage.context import Context
 from jjq.storage.rewriter import SegmentWriter
-from jjq.storage.upkeep import SYNC_BYTES, Batches, Housekeeping, MaintenanceRun, PartitionSegments
+from jjq.storage.upkeep import SYNC_BYTES, Batches, CompactableSegments, Housekeeping, MaintenanceRun, PartitionSegments
 
 STEP_ERRORS = (JjqError, OSError, pa.ArrowException)
 _UPLOAD_BYTES = 128 << 20  # of outputs that wait in the temporary directory
@@ -66,6 +67,7 @@ class Compactor:
         self._report = run.report
         self._stop = run.stop
         self._meter = ProgressMeter(run.progress, label="compact")
+        self.optimized_id: str | None = None  # the topic whose small segments are all to be merged
         self._skipped_ids: set[str] = set()  # the inputs of failed jobs wait for the next run
         self._failed_partitions: set[PartitionRow] = set()
         self._bucket_is_down = False
@@ -103,17 +105,25 @@ class Compactor:
             topic_id: TopicConfig.from_dict(topics[topic_id].config) for topic_id in {row.topic_id for row in rows}
         }
         fewest_files = self._housekeeping.writes_to_bucket
-        partitions = [(row, configs[row.topic_id]) for row in rows]
+        partitions = [(row, configs[row.topic_id]) for row in rows if row.topic_id != self.optimized_id]
+        candidates = [self._housekeeping.find_compactable(partitions, bucket_is_down=self._bucket_is_down)]
+        if not self._bucket_is_down:
+            candidates.append(self._list_segments(row) for row in rows if row.topic_id == self.optimized_id)
         jobs = []
-        for row, segments, skipped_ids in self._housekeeping.find_compactable(
-            partitions, bucket_is_down=self._bucket_is_down
-        ):
+        for row, segments, skipped_ids in itertools.chain(*candidates):
             if not merge:
                 skipped_ids.update(segment.uuid for segment in segments if segment.kind == "arrow")
             config = configs[row.topic_id]
             all_skipped_ids = frozenset(self._skipped_ids | skipped_ids)
             sizes = self._context.storage.counted_bytes(row.topic_id, row.partition, segments)
-            runs = compaction.plan_with_sizes(segments, sizes, config, all_skipped_ids, fewest_files=fewest_files)
+            runs = compaction.plan_with_sizes(
+                segments,
+                sizes,
+                config,
+                all_skipped_ids,
+                fewest_files=fewest_files,
+                merges_all=row.topic_id == self.optimized_id,
+            )
             # Only an explicit run compresses old segments, because rewriting a topic would hold up a background run.
             is_requested = merge and self._stop is None
             if not runs and config.compression and is_requested:
@@ -129,6 +139,10 @@ class Compactor:
                 files = self._context.storage.segments(topics[row.topic_id], row.partition)
                 jobs += [_CompactionJob(row, files, run) for run in runs]
         return jobs
+
+    def _list_segments(self, row: PartitionRow) -> CompactableSegments:
+        _, segments = self._context.catalog.segments(row.topic_id, row.partition, 0, row.end_offset)
+        return CompactableSegments(row, segments, set())
 
     def _awaits_compression(self, topic: TopicRow, partition: int, segment: Segment) -> bool:
         """Whether a segment that is only on local disk was sealed before its topic was given a compression."""

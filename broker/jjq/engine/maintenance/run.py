@@ -48,16 +48,18 @@ def maintain(
     progress: Progress | None = None,
     *,
     grace_us: int | None = None,
+    optimized_id: str | None = None,
 ) -> MaintenanceReport:
     """Runs all due maintenance. Failed steps are listed in the report. Raises StoreReadOnly and StoreClosed.
 
     `grace_us` is how long an obsolete file stays after it has left the catalog. None selects the defaults in
     `garbage.py`, or the bucket's stored setting. With 0, files are removed at once, and concurrent readers plan again.
+    `optimized_id` names a topic whose small segments are merged however few they are.
     """
     context.check_open(write=True)
     if grace_us is not None:
         check_int(grace_us, "grace_us")
-    with Maintenance(context, progress, grace_us=grace_us) as maintenance:
+    with Maintenance(context, progress, grace_us=grace_us, optimized_id=optimized_id) as maintenance:
         if not maintenance.report.busy:
             began_at = context.now_us()
             maintenance.run()
@@ -89,6 +91,7 @@ class Maintenance:
         now: int | None = None,
         stop: threading.Event | None = None,
         failed_builds: FailedBuilds | None = None,
+        optimized_id: str | None = None,
     ) -> None:
         self._failed_builds = failed_builds or FailedBuilds()
         self._context = context
@@ -108,6 +111,7 @@ class Maintenance:
         self._compactor = Compactor(
             context, self._housekeeping, run, self._garbage.rewritten_due_at, self._free_space_between_steps
         )
+        self._compactor.optimized_id = optimized_id
         self._snapshots = SnapshotMaintenance(context, self._housekeeping, run, self._garbage)
         self._history = HistoryMaintenance(context, self._housekeeping, run, self._snapshots, self._remove_all_obsolete)
 

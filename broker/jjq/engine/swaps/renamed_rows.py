@@ -24,7 +24,7 @@ from jjq.engine.swaps.correction_drafts import (
 from jjq.history.continuation import Continuation
 from jjq.history.epochs import last_epoch_s
 from jjq.history.swap_record import SwapRecord
-from jjq.history.versions import Change, WriteDetails
+from jjq.history.versions import ADD_KEY, Change, WriteDetails
 from jjq.model import (
     DRAFT_PREFIX,
     SWAP,
@@ -119,6 +119,11 @@ def take_name(
             tx, reverted_topic or old_topic, new_topic, labelled_change, was_draft
         )
         new_topic = _record_changed_settings(old_topic, new_topic)
+        if label and label.details and label.details.command == ADD_KEY:
+            state = new_topic.swap._replace(before_key=[old_topic.id, old_topic.swap.continues])
+            new_topic = replace(new_topic, config=new_topic.config | {SWAP: state.to_stored_fields()})
+        if source.swap.mode == "overwrite":  # it keeps the settings
+            tx.run("copy_pause", old=old_topic.id, new=new_topic.id)
         new_topic = inherit_redaction_time(old_topic, new_topic)
         new_topic = with_former_end_offsets(tx, old_topic, new_topic)
         new_topic = renames.inherit_names(old_topic, new_topic)

@@ -23,7 +23,7 @@ from jjq.engine.write.repeats import is_same_target
 from jjq.errors import Hint, WriterConflict
 from jjq.history.queries import QueryInfo, QueryRecord, WrittenTopic
 from jjq.history.run_ids import RunId
-from jjq.history.writer_names import WriterName
+from jjq.history.writer_names import COPY_TO, WriterName
 from jjq.storage.context import Context
 
 MAX_TARGETS = 1000  # remembered for a query whose rows name their topics
@@ -40,7 +40,7 @@ def resolve(context: Context, open_topic: OpenTopic, request: CommitRequest) -> 
     if request.writer is None or run.query is None:
         return request
     writer, micro_batch, query_id = request.writer
-    copy_writer = f"{writer[:_PREFIX_LENGTH]}:to:{run.topic_id}"
+    copy_writer = f"{writer[:_PREFIX_LENGTH]}{COPY_TO}{run.topic_id}"
     last_commit, copy_commit, target_version = writer_lookup(context.catalog.driver, writer, copy_writer, run.topic_id)
     is_known_copy = copy_commit is not None and copy_commit.query_id == query_id
     is_copy = run.query.is_sink and (is_known_copy or _is_copy(request, run, last_commit))

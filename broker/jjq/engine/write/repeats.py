@@ -115,14 +115,16 @@ def check_swap_in_effect(context: Context, request: CommitRequest, earlier_commi
 def _has_written_current(context: Context, request: CommitRequest, name: str) -> bool:
     """Whether this batch or a later one of its writer went to the topic that now has the name.
 
-    A write to a reverted topic also counts, if the revert has copied its records into that topic.
+    A write to a reverted topic also counts, if the revert has copied its records into that topic. So does one from
+    before the topic got its key.
     """
     assert request.writer is not None
     writer, batch, _ = request.writer
     batches = context.catalog.driver.rows("writer_batches", writer_id=writer)
     topic = context.catalog.topic(name)
     ids = {topic_ids_in(positions).get(name) for number, positions in batches if number >= batch}
-    return topic is not None and not ids.isdisjoint([topic.id, *topic.swap.reverted_topic_ids])
+    topics = filter(None, [topic, topic and topic.before_key])
+    return any(not ids.isdisjoint([row.id, *row.swap.reverted_topic_ids]) for row in topics)
 
 
 def _other_topic_error(request: CommitRequest, name: str) -> WriterConflict:
@@ -209,20 +211,23 @@ def _is_dead_letter_topic(record: BatchRecord, name: str) -> bool:
 
 
 def _is_continued(context: Context, topic_id: str, name: str, record: BatchRecord) -> bool:
-    """Returns whether `topic_id` is a corrected or reverted copy of the topic that the recorded batch went to.
+    """Returns whether `topic_id` is a corrected, reverted or keyed copy of the topic that the recorded batch went to.
 
     A rebuilt catalog may lack that topic's ID, and the time of the batch then decides.
     """
     current_topic = context.catalog.topic(name)
-    if current_topic is None:
-        return False
-    continuation = current_topic.swap.continuation
-    if continuation is None:
+    if current_topic is None or not current_topic.stands_for(topic_id):
         return False
     former_id = record.topic_ids.get(name)
+    if (unkeyed_topic := current_topic.before_key) is not None and unkeyed_topic.id == former_id:
+        return True
     is_dated = record.batch == record.last_batch or former_id is None
-    is_in_series = current_topic.stands_for(former_id or "") or (is_dated and continuation.since <= record.updated_at)
-    return (is_in_series or former_id in continuation.originals) and current_topic.stands_for(topic_id)
+    for topic in filter(None, [current_topic, unkeyed_topic]):
+        if (continuation := topic.swap.continuation) is not None:
+            is_in_series = topic.stands_for(former_id or "") or (is_dated and continuation.since <= record.updated_at)
+            if is_in_series or former_id in continuation.originals:
+                return True
+    return False
 
 
 def _corrected_from(context: Context, topic_id: str, name: str, record: BatchRecord) -> str | None:

@@ -466,12 +466,15 @@ def stats(call: FlightCall, topic: Any = None) -> dict[str, Any]:
 
 
 @action
-def maintain(call: FlightCall, grace_us: Any = None, cold: bool = False, tables: bool = False) -> dict[str, Any]:
+def maintain(
+    call: FlightCall, grace_us: Any = None, cold: bool = False, tables: bool = False, optimized_id: Any = None
+) -> dict[str, Any]:
     """Run maintenance and return its report. `cold` adds the cold store's fields, and `tables` those of snapshots."""
     call.caller.authorize("maintain", None)
     # Older clients reject unknown fields.
     omitted_fields = () if check_bool(tables, "tables") else ("snapshots", "snapshot_bytes")
-    fields = _fields_for_client(call, call.store.maintain(grace_us=grace_us).to_dict(), cold)
+    report = call.store.backend.maintain(None, grace_us, optimized_id)
+    fields = _fields_for_client(call, report.to_dict(), cold)
     return {name: value for name, value in fields.items() if name not in omitted_fields}
 
 

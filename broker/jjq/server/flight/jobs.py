@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from jjq.api.jobs import ExportRun, JobStats
+from jjq.api.jobs import ExportRun, JobStats, QuerySource
 from jjq.model import check_name
 from jjq.server.auth.guard import PERMISSION_FOR
 from jjq.server.flight.actions import FlightCall, action
@@ -51,6 +51,14 @@ def record_failure(call: FlightCall, query_id: Any, checkpoint: Any, source_offs
 def clear_failure(call: FlightCall, query_id: Any, resumed_writer: Any) -> None:
     """Record that a query runs again. The caller must be able to write to its targets."""
     query_failures(call.store, _target_check(call)).clear(query_id, resumed_writer)
+
+
+@action
+def set_failed_start(call: FlightCall, name: Any, topics: Any, target: Any, query_id: Any, start_offsets: Any) -> None:
+    """Record or clear the failure of a query's first micro-batch. The caller must be able to write to its target."""
+    query_failures(call.store, _target_check(call)).set_start(
+        QuerySource(name, topics, target), query_id, start_offsets
+    )
 
 
 def _target_check(call: FlightCall) -> Callable[[str | None], None]:

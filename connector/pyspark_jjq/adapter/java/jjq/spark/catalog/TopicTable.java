@@ -278,6 +278,7 @@ public final class TopicTable extends BaseTable
     return named;
   }
 
+  @Override
   public String topic() {
     return description.get("table").get("topic").asText();
   }

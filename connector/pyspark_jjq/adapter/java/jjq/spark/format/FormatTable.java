@@ -38,7 +38,7 @@ final class FormatTable extends BaseTable {
   private final Transform[] partitioning; // a batch write's partitionBy
   private final boolean isInferred;
   private final Format format;
-  private final String name; // for Spark's plans and progress reports
+  private final String topics;
   private final Map<Object, Object> moments =
       new HashMap<Object, Object>(); // by the options of a read
   private Boolean isAdapted; // at the first use
@@ -53,7 +53,7 @@ final class FormatTable extends BaseTable {
     this.partitioning = partitioning;
     this.isInferred = isInferred;
     this.format = format;
-    this.name = displayName(topics);
+    this.topics = topics;
   }
 
   /**
@@ -81,7 +81,12 @@ final class FormatTable extends BaseTable {
 
   @Override
   public String name() {
-    return name;
+    return displayName(topics);
+  }
+
+  @Override
+  public String topic() {
+    return topics;
   }
 
   @Override

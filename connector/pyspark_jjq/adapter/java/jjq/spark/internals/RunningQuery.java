@@ -137,7 +137,17 @@ public final class RunningQuery {
   }
 
   public static boolean hasForeachBatchSink(Object query) {
-    return property(query, "sink").getClass().getSimpleName().equals("ForeachBatchSink");
+    return sink(query).getClass().getSimpleName().equals("ForeachBatchSink");
+  }
+
+  public static Object sink(Object query) {
+    return property(query, "sink");
+  }
+
+  /** The query's name, or else that of its application. */
+  public static String jobName(Object query) {
+    Object name = property(query, "name");
+    return name == null ? activeSession().sparkContext().appName() : name.toString();
   }
 
   public static boolean isActive(Object query) {

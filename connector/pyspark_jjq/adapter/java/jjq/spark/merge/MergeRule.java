@@ -67,7 +67,16 @@ public final class MergeRule extends Rule {
     // Spark puts merged subqueries above the command.
     Object command = plan instanceof WithCTE ? (Object) ((WithCTE) plan).plan() : (Object) plan;
     Write write = command instanceof V2WriteCommand ? writeOf(command) : null;
-    if (write == null || !PlanNodes.readsTarget((V2WriteCommand) command) || !isEnabled()) {
+    if (write == null) {
+      return plan;
+    }
+    boolean changesRows = write instanceof RowChangesWrite;
+    TopicWrite topicWrite = changesRows ? ((RowChangesWrite) write).write : (TopicWrite) write;
+    if (!PlanNodes.has(
+        plan, "Join")) { // Spark removes the join with a source that is known to be empty
+      topicWrite.reportEmptySource();
+    }
+    if (!PlanNodes.readsTarget((V2WriteCommand) command) || !isEnabled()) {
       return plan;
     }
     MergePlan sparksPlan = new MergePlan((LogicalPlan) plan, (LogicalPlan) command, write, "");
@@ -79,8 +88,7 @@ public final class MergeRule extends Rule {
       return sparksPlan.withNote(
           reason == null ? sparksPlan.join(0).describeMethods() : FULL_SCAN + reason);
     }
-    boolean changesRows = write instanceof RowChangesWrite;
-    return rewrite(sparksPlan, changesRows ? ((RowChangesWrite) write).write : (TopicWrite) write);
+    return rewrite(sparksPlan, topicWrite);
   }
 
   private static LogicalPlan rewrite(MergePlan sparksPlan, TopicWrite write) {
@@ -225,6 +233,9 @@ public final class MergeRule extends Rule {
       source = new SavedSource(sourcePlan, join.keyExpressions(), resources);
     } catch (Exception error) {
       throw new SourceFailure(error);
+    }
+    if (plan.joins.size() == 1 && source.bytes() == 0) {
+      write.reportEmptySource();
     }
     List<Object> keys = source.keys(join.maxKeys());
     if (keys == null) {

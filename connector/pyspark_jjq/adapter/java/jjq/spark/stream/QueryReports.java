@@ -5,6 +5,7 @@ import com.fasterxml.jackson.databind.node.ObjectNode;
 import java.util.Map;
 import jjq.spark.host.Link;
 import jjq.spark.internals.RunningQuery;
+import jjq.spark.table.BaseTable;
 import org.apache.spark.sql.connector.read.streaming.Offset;
 
 /**
@@ -65,6 +66,12 @@ final class QueryReports {
     for (Object source : RunningQuery.sources()) {
       Offset end = (Offset) committed.get(source);
       offsets.add(end == null ? "-" : end.json()); // as in the offset log
+    }
+    Object sink = RunningQuery.sink(query);
+    boolean mayCommit = sink instanceof BaseTable || RunningQuery.hasForeachBatchSink(query);
+    if (mayCommit && !RunningQuery.isRealTime()) {
+      request.put("job", RunningQuery.jobName(query));
+      request.put("target", sink instanceof BaseTable ? ((BaseTable) sink).topic() : null);
     }
     return request
         .put("query_id", RunningQuery.id())

@@ -53,6 +53,9 @@ public abstract class BaseTable implements SupportsRead, SupportsWrite {
     return false;
   }
 
+  /** The topic's name, a format's selection of topics, or null if it has none. */
+  public abstract String topic();
+
   /** A column or a metadata column. */
   public abstract StructField field(String name);
 

@@ -18,7 +18,11 @@ public final class Session {
     ObjectNode session = arguments.putObject("session");
     for (String name :
         new String[] {
-          APP_ID, VERSION, OVERWRITE_MODE, "spark.databricks.delta.schema.autoMerge.enabled"
+          APP_ID,
+          VERSION,
+          OVERWRITE_MODE,
+          "spark.databricks.delta.schema.autoMerge.enabled",
+          "spark.databricks.delta.commitInfo.userMetadata"
         }) {
       if (SQLConf.get().contains(name)) {
         session.put(name, SQLConf.get().getConfString(name));

@@ -1,6 +1,7 @@
 package jjq.spark.write;
 
 import com.fasterxml.jackson.databind.node.ObjectNode;
+import jjq.spark.host.Link;
 import jjq.spark.internals.RunningQuery;
 import jjq.spark.read.RepeatedScans;
 import jjq.spark.realtime.RealTimeWrite; // since Spark 4.2
@@ -27,6 +28,7 @@ public final class TopicWrite
         SupportsStreamingUpdateAsAppend,
         Write {
   private final Moment moment = Moment.ofQuery();
+  private final ObjectNode commitRequest = Link.request("commit");
   private final BaseTable table;
   private final String topic; // null if the rows name their topics
   private final ObjectNode arguments;
@@ -69,6 +71,11 @@ public final class TopicWrite
     begunJob = toBatch();
   }
 
+  /** Tells the commit that a MERGE's source has no rows. */
+  public void reportEmptySource() {
+    commitRequest.put("has_empty_source", true);
+  }
+
   @Override
   public BatchWrite toBatch() {
     if (begunJob != null) {
@@ -77,7 +84,7 @@ public final class TopicWrite
     RunningQuery.describe(arguments);
     RepeatedScans.exemptTarget(topic);
     StructType named = table.beginWrite(arguments, schema, moment, topic);
-    return new WriteJob(table, topic, arguments, named, false);
+    return new WriteJob(table, topic, arguments, named, commitRequest, false);
   }
 
   @Override
@@ -89,7 +96,7 @@ public final class TopicWrite
     // end
     RunningQuery.describe(arguments);
     arguments.put("is_first", !table.hasStreamed).put("aggregates", RunningQuery.aggregates());
-    return new WriteJob(table, topic, arguments, schema, true);
+    return new WriteJob(table, topic, arguments, schema, commitRequest, true);
   }
 
   @Override

@@ -28,11 +28,18 @@ final class WriteJob implements BatchWrite, StreamingWrite {
   private final ObjectNode arguments;
   private final StructType schema;
   private final Call writer;
+  private final ObjectNode commitRequest;
   private boolean
       mayHaveCommitted; // an abort could then remove the files of a commit that is still running
 
   WriteJob(
-      BaseTable table, String topic, ObjectNode arguments, StructType schema, boolean isStreaming) {
+      BaseTable table,
+      String topic,
+      ObjectNode arguments,
+      StructType schema,
+      ObjectNode commitRequest,
+      boolean isStreaming) {
+    this.commitRequest = commitRequest;
     this.table = table;
     this.topic = topic;
     this.arguments =
@@ -55,7 +62,7 @@ final class WriteJob implements BatchWrite, StreamingWrite {
   @Override
   public void commit(WriterCommitMessage[] outputs) {
     try {
-      send(Link.request("commit"), writer.attachment(), outputs);
+      send(commitRequest, writer.attachment(), outputs);
     } catch (IOException error) {
       boolean isKnown = !mayHaveCommitted || Errors.isStop(error);
       throw Errors.onDriver(

@@ -1,0 +1,53 @@
+"""Lists the queries that have failed before their first commit, and so have no writer."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from jjq.catalog.job_list import FailedStart, QueryFailure, QueryProgress
+from jjq.engine.jobs.queries import QueryWriter
+from jjq.engine.jobs.redeployments import Deployment
+from jjq.engine.jobs.sources import query_sources
+from jjq.engine.jobs.topic_listing import TopicListing
+from jjq.history.queries import QueryInfo, QueryRecord, WrittenTopic
+
+
+def with_failed_starts(
+    tables: TopicListing, listed: Sequence[Deployment], known: Sequence[Deployment], starts: Sequence[FailedStart]
+) -> list[Deployment]:
+    """Adds the failed starts to the `listed` queries. One counts for its job's entry, if that has committed before.
+
+    `known` also has the queries that are not listed.
+    """
+    deployments = list(listed)
+    new_jobs = []
+    for start in starts:
+        new_job = _as_deployment(tables, start)
+        is_gone = all(source.kind == "unknown" for source in new_job.sources)
+        later_jobs = (other for other in known if other.query.progress.finished_at > start.failed_at)
+        if is_gone or any(_is_same_job(start, new_job, other) for other in later_jobs):
+            continue
+        index = next((i for i, other in enumerate(deployments) if _is_same_job(start, new_job, other)), None)
+        if index is None:
+            new_jobs.append(new_job)
+        elif (query := deployments[index].query).failure is None:
+            deployments[index] = deployments[index]._replace(query=query.with_failure(QueryFailure(start.failed_at)))
+    return deployments + new_jobs
+
+
+def _as_deployment(tables: TopicListing, start: FailedStart) -> Deployment:
+    target = tables.find_by_name(start.target or "")
+    targets = () if target is None else (WrittenTopic(target.name, target.id, target.table_id),)
+    progress = QueryProgress(start.failed_at, (start.start_offsets,))
+    record = QueryRecord(QueryInfo(start.name, targets=targets))
+    failure = QueryFailure(start.failed_at, is_certain=True)
+    query = QueryWriter(start.id, start.query_id, record, start.failed_at, progress, failure)
+    return Deployment(query, query_sources(tables, progress))
+
+
+def _is_same_job(start: FailedStart, new_job: Deployment, other: Deployment) -> bool:
+    info = other.query.record.info
+    has_same_name = start.name == (info.name or info.application)
+    has_same_target = start.target in (None, *(target.name for target in info.targets))
+    other_sources = {source.name for source in other.sources}
+    return has_same_name and has_same_target and all(source.name in other_sources for source in new_job.sources)

@@ -61,7 +61,7 @@ def test_push_of_another_thread_works_after_an_interrupted_push(shared):
     store = shared.open()
     topic = store.create_topic("t")
     topic.push(b"first")
-    notifications = store.context.storage.
+    notifications = store.context.coordinator.notifications
     pool = ThreadPoolExecutor(1)
     for point in itertools.count():
         wait_until(lambda: not notifications._pending_subjects)  # so that the push has to wake their sender

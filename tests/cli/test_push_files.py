@@ -55,8 +55,10 @@ def test_failed_load_reports_what_each_file_contributed(cli: Cli) -> None:
 
 @pytest.mark.embedded
 def test_create_with_a_key_says_that_it_declares_none(cli: Cli) -> None:
-    assert "jjq topic create" in cli.run("push", "t", "--create", "--key", "n", stdin='{"n": 1}', said=True).stderr
+    advice = cli.run("push", "t", "--create", "--key", "n", stdin='{"n": 1}', said=True).stderr
     cli.run("topic", "create", "keyed", "--column", "n:int64", "--key", "n")
     cli.run("push", "keyed", "--create", "--key", "n", stdin='{"n": 1}')
     with cli.open() as store:
         assert (bool(store.topic("t").key), store.topic("keyed").key) == (False, ("n",))
+    cli.run(*advice.split("`")[1].replace("COLUMN", "n").split()[1:], said=True)
+    assert cli.lines("get", "t", "1", "--json")[0]["value"] == {"n": 1}

@@ -16,9 +16,11 @@ def test_retention_on_a_keyed_topic_gets_a_warning(cli):
     assert cli.run("topic", "alter", "users", "--retention", "none", "--history", "1d").stderr == ""
 
 
-def test_get_without_keys_names_a_command_that_prints_the_records(cli):
+def test_get_without_keys_names_commands_that_add_a_key_or_print_the_records(cli):
     with cli.open() as store:
         store.create_topic("users", schema={"id": int}).push({"id": 1})
     error = cli.run("get", "users", "1", code=2).stderr
-    (command,) = re.findall(r"`jjq ([^`]+)`", error)
-    assert cli.lines(*command.split()) == [{"id": 1}]
+    add_key, export = re.findall(r"`jjq ([^`]+)`", error)
+    assert cli.lines(*export.split()) == [{"id": 1}]
+    cli.run(*add_key.replace("COLUMN", "id").split(), said=True)
+    cli.run("get", "users", "1")

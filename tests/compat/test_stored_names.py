@@ -14,6 +14,7 @@ STORED_FIELDS = {
         id instance_id client_id host session_s rebalance_s topics partitions protocols assignment progress
         handed_over""",
     "jjq.catalog.job_list:ExportRecord": "location origin topic_id ends redacted_at version ran_at is_retired",
+    "jjq.catalog.job_list:FailedStart": "id name target query_id start_offsets failed_at",
     "jjq.catalog.job_list:QueryFailure": "failed_at is_refusal is_certain source_offsets",
     "jjq.catalog.job_list:QueryProgress": "finished_at source_offsets",
     "jjq.catalog.pipes:PipeRebuild": "pipe_id dead_id accepts_loss",
@@ -40,7 +41,7 @@ STORED_FIELDS = {
     "jjq.history.swap_record:SwapRecord": """
         at names origin history_from swapped_at written current_during last_visible_as first_epoch_s
         changed_settings continues pushed_before former_ends backdated copy_of base_until mode replaces removed
-        pipes backdated_from_end backdated_if_carried keeps_offsets is_only_marked copied is_strict""",
+        pipes backdated_from_end backdated_if_carried keeps_offsets is_only_marked copied is_strict before_key""",
     "jjq.history.versions:Change": "operation removed details",
     "jjq.history.versions:WriteDetails": "command inserted updated deleted statement_id",
     "jjq.model:ChannelRow": "id topic_id topic name ack_timeout_us max_attempts ordered dead_letter paused created_at",

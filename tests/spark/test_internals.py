@@ -17,7 +17,9 @@ INTERNALS = JAVA / "jjq/spark/internals"
 RUNTIME = "execution.streaming.runtime" if SPARK >= (4, 1) else "execution.streaming"
 QUERY = f"{RUNTIME}.MicroBatchExecution"
 REFERENCES = "V2ReferenceUtils$" if SPARK >= (4, 3) else "V2TableReferenceUtils$"
-LOOKUP = re.compile(r"\b(property|isCalledBy|hasTrigger|construct|getStackTrace|get\w*(Method|Constructor)s?)\(")
+LOOKUP = re.compile(
+    r"\b(property|isCalledBy|hasTrigger|construct|getStackTrace|getSimpleName|get\w*(Method|Constructor)s?)\("
+)
 
 
 class Use(NamedTuple):
@@ -43,15 +45,16 @@ USES = [
     Use("RunningQuery.committedOffsets", QUERY, "committedOffsets"),
     Use("RunningQuery.describe", QUERY, "outputMode"),
     Use("RunningQuery.hasFailed", QUERY, "exception"),
-    Use("RunningQuery.hasForeachBatchSink", QUERY, "sink"),
     Use("RunningQuery.hasForeachBatchSink", "execution.streaming.sources.ForeachBatchSink"),
     Use("RunningQuery.isActive", QUERY, "isActive"),
     Use("RunningQuery.isAvailableNow", QUERY, "trigger"),
     Use("RunningQuery.isAvailableNow", "execution.streaming.AvailableNowTrigger$"),
     Use("RunningQuery.isRealTime", "execution.streaming.RealTimeTrigger", since=(4, 2)),
+    Use("RunningQuery.jobName", QUERY, "name"),
     Use("RunningQuery.optimizedBatch", QUERY, "lastExecution"),
     Use("RunningQuery.optimizedBatch", f"{RUNTIME}.IncrementalExecution", "currentBatchId optimizedPlan"),
     Use("RunningQuery.plan", QUERY, "logicalPlan"),
+    Use("RunningQuery.sink", QUERY, "sink"),
     Use("RunningQuery.sources", QUERY, "sources"),
     Use("RunningQuery.startOf", QUERY, "availableOffsets"),
     Use("ViewBuilders.setPropertiesAndSchema", "connector.catalog.View$Builder", "withProperties withSchema", (4, 2)),

@@ -60,5 +60,5 @@ def test_create_with_a_key_says_that_it_declares_none(cli: Cli) -> None:
     cli.run("push", "keyed", "--create", "--key", "n", stdin='{"n": 1}')
     with cli.open() as store:
         assert (bool(store.topic("t").key), store.topic("keyed").key) == (False, ("n",))
-    cli.run(*advice.split("`")[1].replace("COLUMN", "n").split()[1:], said=True)
+    cli.run(*advice.split("`")[1].replace("COLUMN", "n").split()[1:])
     assert cli.lines("get", "t", "1", "--json")[0]["value"] == {"n": 1}

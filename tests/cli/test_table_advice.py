@@ -22,5 +22,5 @@ def test_get_without_keys_names_commands_that_add_a_key_or_print_the_records(cli
     error = cli.run("get", "users", "1", code=2).stderr
     add_key, export = re.findall(r"`jjq ([^`]+)`", error)
     assert cli.lines(*export.split()) == [{"id": 1}]
-    cli.run(*add_key.replace("COLUMN", "id").split(), said=True)
+    cli.run(*add_key.replace("COLUMN", "id").split())
     cli.run("get", "users", "1")

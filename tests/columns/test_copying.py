@@ -173,6 +173,16 @@ def test_each_dict_is_encoded_and_parsed_once(tmp_path, row_count, is_awaited):
         assert refusal.value.details["record"] == row_count
 
 
+def test_json_value_that_cannot_be_pickled_is_copied():
+    class Text(str):
+        __slots__ = ()
+
+    row = {"value": {"items": [Text("a"), np.float64(1.5)]}}
+    [copied_row] = copy_rows([row], pa.schema([FIELDS[0]]))
+    row["value"]["items"].clear()
+    assert converted(copied_row, FIELDS[0]) == ['{"items":["a",1.5]}']
+
+
 def test_repeated_headers_and_the_order_of_a_set_are_kept():
     headers = MutableHeaders(raw=[(b"via", b"a"), (b"via", b"b")])
     numbers = set(range(1000))

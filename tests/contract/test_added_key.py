@@ -232,13 +232,18 @@ def test_paused_topic_stays_paused_after_an_overwrite_and_a_key(store):
     store.overwrite_topic("t", STOCK)
     assert store.topic("t").paused
     assert store.alter_topic("t", key="id").paused
+    store.pause_topic("t", False)
+    assert not store.revert_topic("t").paused
 
 
 @pytest.mark.parametrize("call", ["get", "delete"])
 def test_call_that_needs_a_key_advises_adding_one(store, call):
-    store.create_topic("t", schema=STOCK.schema).push_table(STOCK)
+    topic = store.create_topic("t", schema=STOCK.schema)
+    topic.push_table(STOCK)
     with pytest.raises(jjq.InvalidArgument) as refusal:
-        getattr(store.topic("t"), call)(1)
+        getattr(topic, call)(1)
     advised_call = re.search(r"store\.alter_topic\(.*?\)", refusal.value.message)[0]
     keyed_topic = eval(advised_call.replace("COLUMN", "id"), {"store": store})
     assert getattr(keyed_topic, call)(1) is not None
+    with pytest.raises(jjq.TopicDeleted):
+        getattr(topic, call)(1)

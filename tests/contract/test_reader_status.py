@@ -305,9 +305,31 @@ def test_query_is_outdated_once_its_source_is_replaced_unless_it_skips_correctio
     assert codes(store) == {"plain": ["outdated"], "skipping": []}
     store.revert_topic("t")
     assert codes(store) == {"plain": [], "skipping": []}
+    store.alter_topic("t", key="n")
+    assert codes(store) == {"plain": ["outdated"], "skipping": ["outdated"]}
     store.delete_topic("t")
     store.create_topic("t")
     assert codes(store) == {"plain": ["outdated"], "skipping": ["outdated"]}
+
+
+def test_unnamed_query_that_has_reprocessed_a_corrected_source_replaces_its_entry(store):
+    topic = store.create_topic("t", schema={"n": int})
+    topic.push_many([{"n": 1}, {"n": 2}])
+    commit_query(store, "spark:old", [offsets_in(topic, 2)], ["out"], application="app")
+    store.delete_rows("t", "n = 1")
+    commit_query(store, "spark:new", [offsets_in(store.topic("t"), 1)], ["out"], application="app")
+    assert [(reader["id"], reader["problems"]) for reader in store.stats()["readers"]] == [("spark:new", [])]
+
+
+def test_failed_start_of_an_unnamed_foreach_batch_query_is_not_its_siblings(store):
+    topic = store.create_topic("t")
+    commit_query(store, "spark:a", [offsets_in(topic, 0)], ["out"], application="app")
+    jobs = store.backend.jobs()
+    jobs.set_failed_start(QuerySource("app", "t", None), "b", offsets_in(topic, 0))
+    topic.push(ROW)
+    assert {(r["id"][:6], len(r["problems"])) for r in store.stats()["readers"]} == {("spark:", 0), ("start-", 1)}
+    jobs.set_failed_start(QuerySource("named since", "t", "other"), "b", None)
+    assert by_name(store, "id") == {"app": "spark:a"}
 
 
 def test_failed_start_is_listed_until_the_job_runs_or_is_retired(store):

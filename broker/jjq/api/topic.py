@@ -221,6 +221,7 @@ class Topic(HidesInternals, TableSource, PushTarget):
         if self.schema is None:
             return None, key_to_bytes(key)
         if not self.key:
+            self.refresh_for_write()  # raises TopicDeleted if a keyed copy has replaced the topic
             raise InvalidArgument(
                 f"topic {self.name!r} has a schema but no declared key, so it cannot hold deletes",
                 hint=add_key_hint(self.name),

@@ -11,6 +11,7 @@ import contextlib
 import copy
 import dataclasses
 import functools
+import pickle
 from collections import UserList, deque
 from collections.abc import Callable, Iterator, KeysView, Mapping, ValuesView
 from datetime import date, datetime, timedelta
@@ -23,11 +24,13 @@ from uuid import UUID
 import pyarrow as pa
 
 from jjq.columns.coercion import ObjectFields, as_mapping
-from jjq.columns.json_fields import EncodedValue, encode_value, find_json_fields
+from jjq.columns.json_fields import PickledValue, has_json
 
 Value = TypeVar("Value")
 
-_IMMUTABLE_TYPES = frozenset({NoneType, bool, int, float, str, bytes, date, datetime, timedelta, Decimal, UUID})
+_IMMUTABLE_TYPES = frozenset(
+    {NoneType, bool, int, float, str, bytes, date, datetime, timedelta, Decimal, UUID, PickledValue}
+)
 _VALUE_METHODS = ("__len__", "__index__", "__int__", "__float__", "__fspath__")
 _ARRAY_PACKAGES = ("numpy", "pandas")
 
@@ -51,29 +54,33 @@ def copy_row(row: Any) -> Any:
 
 
 def copy_rows(rows: Value, schema: pa.Schema) -> Value:
-    """`copy_row` for each element of a list or tuple. A dict in a JSON field is encoded, and its text is the copy."""
+    """`copy_row` for each element of a list or tuple. The values of JSON columns are only pickled."""
     if type(rows) not in (list, tuple):
         return copy_value(rows)
-    json_fields = find_json_fields(schema)
-    copy_one = functools.partial(_copy_json_row, json_fields) if json_fields else copy_row
+    json_names = [field.name for field in schema if has_json(field) and not _has_struct(field.type)]
+    copy_one = functools.partial(_copy_json_row, json_names) if json_names else copy_row
     return cast(Value, list(map(copy_one, cast(list[Any], rows))))
 
 
-def _copy_json_row(json_fields: Mapping[str, pa.Field], row: Any) -> Any:
+def _has_struct(kind: pa.DataType) -> bool:
+    """Whether a type takes objects of any class, which pickling might change."""
+    if pa.types.is_map(kind):
+        return _has_struct(kind.item_type)
+    return bool(pa.types.is_struct(kind) or (pa.types.is_list(kind) and _has_struct(kind.value_type)))
+
+
+def _copy_json_row(json_names: list[str], row: Any) -> Any:
     fields = row if type(row) is dict else as_mapping(row)
-    if fields is None:
-        return copy_value(row)
-    return {name: _copy_cell(value, json_fields.get(str(name).lower())) for name, value in fields.items()}
-
-
-def _copy_cell(value: Any, json_field: pa.Field | None) -> Any:
-    if json_field is None:
-        return copy_value(value)
-    unencoded: list[Any] = []
-    with contextlib.suppress(ValueError, AttributeError):  # the call reports it
-        encoded_value = copy_value(encode_value(value, json_field.type, unencoded))
-        return encoded_value if unencoded else EncodedValue(encoded_value)
-    return copy_value(value)
+    if type(fields) is not dict:
+        return copy_row(row)
+    fields = fields.copy()
+    for name in json_names:
+        if type(value := fields.get(name)) in (dict, list):
+            try:
+                fields[name] = PickledValue(pickle.dumps(value))
+            except Exception:  # noqa: BLE001, S112 - it is copied instead
+                continue
+    return copy_value(fields)
 
 
 def _copy(value: Any) -> Any:

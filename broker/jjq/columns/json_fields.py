@@ -6,8 +6,8 @@ The field's metadata marks it, so that any other text field still refuses a dict
 from __future__ import annotations
 
 import json
+import pickle
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from typing import Any
 
 import pyarrow as pa
@@ -19,11 +19,10 @@ _MARKER = b"jjq.json"
 _encode = json.JSONEncoder(ensure_ascii=False, check_circular=False, allow_nan=False, separators=(",", ":")).encode
 
 
-@dataclass(slots=True)
-class EncodedValue:
-    """A result of `encode_value` that has nothing left to encode or check."""
+class PickledValue(bytes):
+    """The copy of a JSON column's dict or list, which costs far less than copying or encoding it in Python."""
 
-    value: Any
+    __slots__ = ()
 
 
 def json_field(name: str) -> pa.Field:
@@ -53,7 +52,7 @@ def to_column(values: Sequence[Any], field: pa.Field, unencoded: list[Any] | Non
     kind = field.type
     if has_json(field):
         unencoded = [] if unencoded is None else unencoded
-        values = [encode_value(value, kind, unencoded) for value in values]
+        values = [_encode_value(value, kind, unencoded) for value in values]
     return to_array(values, kind)
 
 
@@ -63,7 +62,7 @@ def encode_fields(row: Any, json_fields: Mapping[str, pa.Field], unencoded: list
     for name, value in row.items():
         field = json_fields.get(str(name).lower())
         if field is not None:
-            encoded_row[name] = encode_value(value, field.type, unencoded)
+            encoded_row[name] = _encode_value(value, field.type, unencoded)
     return encoded_row
 
 
@@ -72,16 +71,16 @@ def find_json_fields(fields: Iterable[pa.Field]) -> dict[str, pa.Field]:
     return {field.name.lower(): field for field in fields if has_json(field)}
 
 
-def encode_value(value: Any, kind: pa.DataType, unencoded: list[Any]) -> Any:
+def _encode_value(value: Any, kind: pa.DataType, unencoded: list[Any]) -> Any:
     """Encode the value of a field that has JSON. A value of the wrong shape is left for `to_array` to refuse."""
-    if type(value) is EncodedValue:
-        return value.value
+    if type(value) is PickledValue:
+        value = pickle.loads(value)  # noqa: S301 - this process has just pickled it
     if pa.types.is_string(kind) and isinstance(value, Mapping):
         return _to_json(dict(value))
     if pa.types.is_list(kind) and isinstance(value, list | tuple):
-        return [encode_value(item, kind.value_type, unencoded) for item in value]
+        return [_encode_value(item, kind.value_type, unencoded) for item in value]
     if pa.types.is_map(kind) and isinstance(value, Mapping):
-        return {key: encode_value(item, kind.item_type, unencoded) for key, item in value.items()}
+        return {key: _encode_value(item, kind.item_type, unencoded) for key, item in value.items()}
     if pa.types.is_struct(kind):
         is_positional = type(value) is tuple and len(value) == kind.num_fields
         row = dict(zip(kind.names, value, strict=True)) if is_positional else as_mapping(value)

@@ -25,7 +25,8 @@ def with_failed_starts(
         new_job = _as_deployment(tables, start)
         is_gone = all(source.kind == "unknown" for source in new_job.sources)
         later_jobs = (other for other in known if other.query.progress.finished_at > start.failed_at)
-        if is_gone or any(_is_same_job(start, new_job, other) for other in later_jobs):
+        has_committed = any(other.query.query_id == start.query_id for other in known)
+        if is_gone or has_committed or any(_is_same_job(start, new_job, other) for other in later_jobs):
             continue
         index = next((i for i, other in enumerate(deployments) if _is_same_job(start, new_job, other)), None)
         if index is None:
@@ -47,7 +48,8 @@ def _as_deployment(tables: TopicListing, start: FailedStart) -> Deployment:
 
 def _is_same_job(start: FailedStart, new_job: Deployment, other: Deployment) -> bool:
     info = other.query.record.info
-    has_same_name = start.name == (info.name or info.application)
+    # The unnamed queries of an application share its name, so only a target tells them apart.
+    has_same_name = start.name == (info.name or (start.target and info.application))
     has_same_target = start.target in (None, *(target.name for target in info.targets))
     other_sources = {source.name for source in other.sources}
     return has_same_name and has_same_target and all(source.name in other_sources for source in new_job.sources)

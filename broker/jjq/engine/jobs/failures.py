@@ -103,9 +103,10 @@ class QueryFailures:
         check_list([source.name, source.topics, source.target or "", start_offsets or ""], str, "expected text")
         job_id = "start-" + hashlib.sha256(json.dumps(source).encode()).hexdigest()[:12]
         if start_offsets is None:
-            if self._context.catalog.meta(Meta.FAILED_START.key(job_id)) is not None:
-                self._check_target(source.target)
-                self._catalog.set_failed_start(job_id, None)
+            for start in self._catalog.entries().failed_starts:
+                if start.id == job_id or start.query_id == query_id:
+                    self._check_target(start.target)
+                    self._catalog.set_failed_start(start.id, None)
         elif not last_batches(self._driver, check_query_id(query_id)):
             self._check_target(source.target)
             name = source.name[:_MAX_NAME_LENGTH].encode(errors="backslashreplace").decode()

@@ -25,8 +25,8 @@ _STATE_MESSAGES = {
 _FAILED_MESSAGE = "its last run ended with an error; see the log of its Spark driver"
 _REFUSED_MESSAGE = "the store refused its last micro-batch; the error in its Spark driver's log says how to continue"
 _REPLACED_MESSAGE = (
-    "its source {} was corrected or replaced after its last commit, so its next run fails with DataLoss; to get the "
-    "new rows, empty its target, reset any writerId or txnAppId and use a new checkpoint, or else set skipChangeCommits"
+    "its source {} was corrected or replaced after its last commit, so its next run fails or reads the rows again; "
+    "that run's error or warning says how to continue"
 )
 _DENIED_MESSAGE = (
     "a query with this subscriber has read further, but does not move it, because it belongs to an earlier job; if "

@@ -44,7 +44,8 @@ def _supersedes(new: Deployment, old: Deployment, now: int) -> bool:
     if old.query.record.info.name:
         has_ended = began_afterwards or is_silent  # a rolling deployment runs both for a while
     else:
-        has_ended = began_afterwards and is_silent  # the unnamed queries of an application share its name
+        # The unnamed queries of an application share its name.
+        has_ended = began_afterwards and (is_silent or any(source.is_replaced for source in old.sources))
     return has_ended and _reads_the_same(new, old)
 
 

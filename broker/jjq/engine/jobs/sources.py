@@ -81,7 +81,8 @@ def _sources_in(tables: TopicListing, offsets: str, finished_at: int) -> list[Jo
 def _topic_source(tables: TopicListing, topic: ReadTopic, finished_at: int, skips_corrections: bool) -> JobSource:
     row = tables.find_current(topic.id, topic.name)
     if row is not None:
-        is_replaced = row.id != topic.id and not skips_corrections
+        can_follow = skips_corrections and not row.config.get("key")
+        is_replaced = row.id != topic.id and not can_follow
         return replace(source_at(row, topic.id, dict(topic.offsets)), is_replaced=is_replaced)
     row = tables.find_recreated(topic.name, since=finished_at)
     if row is not None:

@@ -122,7 +122,7 @@ def take_name(
         if label and label.details and label.details.command == ADD_KEY:
             state = new_topic.swap._replace(before_key=[old_topic.id, old_topic.swap.continues])
             new_topic = replace(new_topic, config=new_topic.config | {SWAP: state.to_stored_fields()})
-        if source.swap.mode == "overwrite":  # it keeps the settings
+        if source.swap.mode in ("overwrite", None):  # it keeps the settings, or is a revert
             tx.run("copy_pause", old=old_topic.id, new=new_topic.id)
         new_topic = inherit_redaction_time(old_topic, new_topic)
         new_topic = with_former_end_offsets(tx, old_topic, new_topic)

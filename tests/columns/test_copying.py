@@ -173,14 +173,31 @@ def test_each_dict_is_encoded_and_parsed_once(tmp_path, row_count, is_awaited):
         assert refusal.value.details["record"] == row_count
 
 
-def test_json_value_that_cannot_be_pickled_is_copied():
-    class Text(str):
-        __slots__ = ()
+class ReadOnlyDict(dict):
+    def __setitem__(self, key, value):
+        raise TypeError("read only")
 
-    row = {"value": {"items": [Text("a"), np.float64(1.5)]}}
+
+class Money(float):
+    def __new__(cls, amount, currency):
+        return super().__new__(cls, amount)
+
+
+@pytest.mark.parametrize(
+    ("item", "text"),
+    [
+        (type("Unpicklable", (str,), {})("a"), '"a"'),
+        (np.float64(1.5), "1.5"),
+        (Money(1.5, "EUR"), "1.5"),
+        (ReadOnlyDict(a=1), '{"a":1}'),
+        (collections.UserDict(a=1), '{"a":1}'),
+    ],
+)
+def test_json_value_with_other_than_built_in_types_is_copied(item, text):
+    row = {"value": {"items": [item]}}
     [copied_row] = copy_rows([row], pa.schema([FIELDS[0]]))
     row["value"]["items"].clear()
-    assert converted(copied_row, FIELDS[0]) == ['{"items":["a",1.5]}']
+    assert converted(copied_row, FIELDS[0]) == [f'{{"items":[{text}]}}']
 
 
 def test_repeated_headers_and_the_order_of_a_set_are_kept():

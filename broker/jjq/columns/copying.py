@@ -11,6 +11,7 @@ import contextlib
 import copy
 import dataclasses
 import functools
+import io
 import pickle
 from collections import UserList, deque
 from collections.abc import Callable, Iterator, KeysView, Mapping, ValuesView
@@ -18,7 +19,7 @@ from datetime import date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
 from types import NoneType
-from typing import Any, TypeVar, cast
+from typing import Any, NoReturn, TypeVar, cast
 from uuid import UUID
 
 import pyarrow as pa
@@ -57,16 +58,16 @@ def copy_rows(rows: Value, schema: pa.Schema) -> Value:
     """`copy_row` for each element of a list or tuple. The values of JSON columns are only pickled."""
     if type(rows) not in (list, tuple):
         return copy_value(rows)
-    json_names = [field.name for field in schema if has_json(field) and not _has_struct(field.type)]
+    json_names = [field.name for field in schema if has_json(field)]
     copy_one = functools.partial(_copy_json_row, json_names) if json_names else copy_row
     return cast(Value, list(map(copy_one, cast(list[Any], rows))))
 
 
-def _has_struct(kind: pa.DataType) -> bool:
-    """Whether a type takes objects of any class, which pickling might change."""
-    if pa.types.is_map(kind):
-        return _has_struct(kind.item_type)
-    return bool(pa.types.is_struct(kind) or (pa.types.is_list(kind) and _has_struct(kind.value_type)))
+class _BuiltInPickler(pickle.Pickler):
+    """Refuses all but the exact built-in types, because other classes may change or fail when they are unpickled."""
+
+    def reducer_override(self, value: object) -> NoReturn:
+        raise pickle.PicklingError(type(value))
 
 
 def _copy_json_row(json_names: list[str], row: Any) -> Any:
@@ -76,10 +77,10 @@ def _copy_json_row(json_names: list[str], row: Any) -> Any:
     fields = fields.copy()
     for name in json_names:
         if type(value := fields.get(name)) in (dict, list):
-            try:
-                fields[name] = PickledValue(pickle.dumps(value))
-            except Exception:  # noqa: BLE001, S112 - it is copied instead
-                continue
+            with contextlib.suppress(pickle.PicklingError, RecursionError):  # it is copied instead
+                pickled = io.BytesIO()
+                _BuiltInPickler(pickled).dump(value)
+                fields[name] = PickledValue(pickled.getvalue())
     return copy_value(fields)
 
 

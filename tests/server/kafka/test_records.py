@@ -215,6 +215,16 @@ def test_removed_records_are_out_of_range(broker):
     assert (reply.error_code, reply.log_start_offset) == (Code.OFFSET_OUT_OF_RANGE, 2)
 
 
+def test_partition_that_is_listed_twice_gets_both_answers(broker):
+    broker.store.create_topic("t").push(b"a")
+    wire = broker.wire()
+    until(lambda: wire.fetch("t", 0).records)
+    topics = [*fetch_fields("t", 0)["topics"], *fetch_fields("t", 9)["topics"]]
+    valid, invalid = (topic.partitions[0] for topic in wire.call("Fetch", topics=topics).responses)
+    assert [record.value for record in records_in(valid.records)] == [b"a"]
+    assert invalid.error_code == Code.OFFSET_OUT_OF_RANGE
+
+
 def test_recreated_topic_is_noticed_with_and_without_epochs(cluster):
     old = cluster.store.create_topic("t")
     old.push(b"old")

@@ -117,7 +117,7 @@ class _PendingFetch:
 
         Before the response, it reads the records of earlier polls again if they may have been changed or removed.
         """
-        starts = [(cursor, cursor.start) for cursor in self._cursors if cursor.start is not None]
+        starts = [(cursor, cursor.start) for cursor in self._cursors if cursor.chunks and cursor.start]
         is_due = self._collect_records(wait)
         if starts and (is_due or wait.is_last) and not self._are_unchanged(starts):
             for cursor, start in starts:
@@ -148,7 +148,6 @@ class _PendingFetch:
         self._has_more = False
         cursor.free_bytes += size
         cursor.chunks = []
-        cursor.start = None
         cursor.offset = start.offset
         cursor.is_moved = start.offset != cursor.asked_offset
         cursor.has_failed = False
@@ -339,7 +338,7 @@ class _PendingFetch:
             if not cursor.chunks:
                 self._client.fetch_positions.pop((cursor.topic_name, cursor.partition), None)
             raise KafkaError(Code.OFFSET_OUT_OF_RANGE)
-        self._client.fetch_positions[cursor.topic_name, cursor.partition] = FetchPosition(
+        position = FetchPosition(
             topic.id,
             offsets.lineage,
             cursor.offset,
@@ -347,6 +346,9 @@ class _PendingFetch:
             self._last_fetch_number(cursor),
             topic.row,
         )
+        self._client.fetch_positions[cursor.topic_name, cursor.partition] = position
+        if not cursor.chunks:
+            cursor.start = position
 
     def _encode_records(
         self,
@@ -400,7 +402,6 @@ class _PendingFetch:
         self, cursor: _PartitionCursor, read: PartitionRead, chunks: list[Buffer], record_count: int, end_offset: int
     ) -> None:
         size = sum(map(len, chunks))
-        cursor.start = cursor.start or self._client.fetch_positions[cursor.topic_name, cursor.partition]
         cursor.chunks += chunks
         cursor.offset = end_offset
         cursor.free_bytes = cursor.free_bytes - size

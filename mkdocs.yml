@@ -88,6 +88,7 @@ nav:
           - reference/spark-behaviour.md
           - reference/spark-recovery.md
           - reference/spark-sql.md
+          - reference/delta-lake.md
           - reference/spark-lookup.md
           - reference/job-status.md
       - Topics and tables:

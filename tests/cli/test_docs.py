@@ -29,6 +29,16 @@ def test_every_exit_code_is_documented() -> None:
     assert re.findall(r"^\| (\d+) \|", GUIDE.read_text(encoding="utf-8"), re.MULTILINE) == codes
 
 
+def test_commands_point_to_the_table_that_compares_them() -> None:
+    contexts = [context for context in reference.leaves(reference.ROOT) if context.command.compared_in]
+    assert len(contexts) == 11
+    for context in contexts:
+        heading = context.command.compared_in
+        section = GUIDE.read_text(encoding="utf-8").partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+        assert f"`{context.command_path}`" in section
+        assert heading in context.get_help()
+
+
 @pytest.mark.parametrize("context", list(reference.leaves(reference.ROOT)), ids=lambda each: each.command_path)
 def test_help_examples_parse(context) -> None:
     assert context.command.examples

@@ -95,8 +95,9 @@ def test_archive_job_writes_each_record_to_delta_once(tmp_path):
     assert subprocess.run(command, check=False, cwd=tmp_path, env=environment).returncode == 0
 
 
-@pytest.mark.parametrize("program", ["daily_loads", "skipped_changes"])
-def test_daily_loads_leave_the_same_rows_in_delta_lake(tmp_path, program):
+@pytest.mark.parametrize("program", ["daily_loads", "skipped_changes", "differing_rows"])
+def test_programs_leave_the_expected_rows_in_delta_lake(tmp_path, program):
     environment = delta_environment(CACHE) | {"PYSPARK_PYTHON": sys.executable, "SPARK_LOCAL_IP": "127.0.0.1"}
+    environment["PYTHONPATH"] += os.pathsep + str(delta_classes(CACHE))
     command = [sys.executable, "-m", f"tests.compat.{program}"]
     assert subprocess.run(command, check=False, cwd=tmp_path, env=environment).returncode == 0

@@ -221,6 +221,13 @@ def test_value_that_is_no_json_object_is_refused(store, row_count):
     assert records_of(topic)[-1].to(Event) == Event({"value": "ping"}, step=Step("ping", {}))
 
 
+def test_text_with_null_or_nan_is_stored_as_it_is(store):
+    texts = ["null", '{"a": NaN}', '{"a": Infinity}']
+    topic = store.create_topic("t", schema={"details": dict})
+    topic.push_many([{"details": text} for text in texts])
+    assert [record.value["details"] for record in records_of(topic)] == texts
+
+
 @pytest.mark.embedded
 def test_bulk_parser_leaves_text_that_is_no_json_object_to_the_exact_checks(store):
     schema = store.create_topic("t", schema={"details": dict}).schema

@@ -15,6 +15,7 @@ import jjq
 from pyspark_jjq import Table
 from pyspark_jjq.auto_merge import AUTO_MERGE
 from pyspark_jjq.write.transactions import APP_ID, VERSION
+from tests.compat.differing_rows import rows_after_each_call
 from tests.support.spark_catalog import ANN, BOB, CY, rows, store, stored
 from tests.support.spark_warnings import jjq_warnings
 from tests.support.table_calls import history_of, merge_metrics
@@ -40,6 +41,20 @@ def configure(spark):
 
 def people(spark, text):
     return spark.sql(f"SELECT bigint(id) id, name FROM VALUES {text} AS (id, name)")
+
+
+def test_structs_are_assigned_by_name_and_a_restore_keeps_later_columns(spark, store):
+    updated_row, restored_row = rows_after_each_call(spark, Table, "jjq.pairs", "jjq")
+    assert updated_row == {"pair": {"a": 2, "b": 1}}
+    assert restored_row == {"pair": {"a": 2, "b": 1}, "later": None}
+
+
+def test_update_assigns_a_random_value_only_if_its_arguments_are_text(spark, store):
+    table = Table.forName(spark, "jjq.users")
+    with pytest.raises(AnalysisException):
+        table.update(f.col("id") == 1, {"name": "uuid()"})
+    table.update("id = 1", {"name": "uuid()"})
+    assert len(table.toDF().where("id = 1").first().name) == 36
 
 
 @either_table

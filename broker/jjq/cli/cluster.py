@@ -69,8 +69,8 @@ def migrate(cli: Invocation, directory: str, url: str, data: str | None) -> None
 def upgrade(cli: Invocation, yes: bool) -> None:
     """Raise a shared store to the latest format.
 
-    In format 2, the small files of a write share one object. Afterwards, jjq 0.3.0 and earlier can use the store only
-    through a newer broker. The store may stay in use.
+    In format 2, the small files of a write share one object. The store may stay in use. First follow
+    docs/upgrading.md for the programs that open it.
     """
     from jjq import migration
 

@@ -28,7 +28,7 @@ def set_url(cli: Invocation, url: str, adopt: bool) -> int:
     """Check access to a URL and archive sealed segments there.
 
     URL is an s3, gs, abfs, hdfs or file URL without credentials. Local copies stay until a topic's --local-retention or
-    --local-retention-bytes is exceeded. Afterwards, jjq 0.1.0 can no longer open the store.
+    --local-retention-bytes is exceeded.
     """
     from jjq.storage.bucket.object_url import check_url
 
@@ -71,7 +71,11 @@ def adopt(cli: Invocation) -> int:
         return _show_status(cli, store.cold_status())
 
 
-@group.command(local_only=True, examples=["jjq cold restore s3://bucket/prefix --store /srv/jjq --adopt"])
+@group.command(
+    local_only=True,
+    compared_in="Undo or start again",
+    examples=["jjq cold restore s3://bucket/prefix --store /srv/jjq --adopt"],
+)
 @click.argument("url")
 @_adopt_option
 def restore(cli: Invocation, url: str, adopt: bool) -> int:

@@ -141,7 +141,7 @@ def overwrite(
     )
 
 
-@click.command(cls=Command, examples=["jjq topic restore flights '-10 minutes'"])
+@click.command(cls=Command, compared_in="Undo or start again", examples=["jjq topic restore flights '-10 minutes'"])
 @_name
 @click.argument("time", type=ParsedType(arguments.position), required=False)
 @click.option("--version", type=int, metavar="N", help="A version from `jjq topic versions`, in place of TIME.")

@@ -84,6 +84,7 @@ def show(cli: Invocation, name: str) -> None:
 
 @group.command(
     help=f"Move the offsets of a group whose consumers have stopped.\n\nSTART is {arguments.POSITION_HELP}",
+    compared_in="Undo or start again",
     examples=["jjq group reset billing earliest", "jjq group reset billing '-1 hour' --topic orders"],
 )
 @_name

@@ -43,7 +43,12 @@ def backup(cli: Invocation, directory: str, check: bool, accept_loss: bool) -> N
     cli.show(report.to_dict(), "\n".join(map(output.printable_text, str(report).splitlines())))
 
 
-@click.command(cls=Command, local_only=True, examples=["jjq restore /mnt/backup/jjq --store /srv/jjq"])
+@click.command(
+    cls=Command,
+    local_only=True,
+    compared_in="Undo or start again",
+    examples=["jjq restore /mnt/backup/jjq --store /srv/jjq"],
+)
 @click.argument("backup")
 def restore(cli: Invocation, backup: str) -> None:
     """Create a directory store from a backup.

@@ -134,13 +134,24 @@ def _split_arguments(context: click.Context, args: list[str]) -> tuple[list[str]
 
 
 class Command(click.Command):
-    """A command whose handler takes the `Invocation` first, and whose help ends with examples."""
+    """A command whose handler takes the `Invocation` first, and whose help ends with examples.
+
+    `compared_in` is the heading of the command-line guide under which it is compared with similar commands.
+    """
 
     allow_extra_args = True  # reported by parse_args, with advice
 
-    def __init__(self, *args: Any, examples: Sequence[str], local_only: bool = False, **attributes: Any) -> None:
+    def __init__(
+        self,
+        *args: Any,
+        examples: Sequence[str],
+        local_only: bool = False,
+        compared_in: str | None = None,
+        **attributes: Any,
+    ) -> None:
         super().__init__(*args, **attributes)
         self.examples = examples
+        self.compared_in = compared_in
         self.params += global_options(local_only=local_only)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
@@ -164,6 +175,8 @@ class Command(click.Command):
         return self.callback(ctx.obj, **ctx.params)
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        if self.compared_in:
+            formatter.write(f'\nFor similar commands, see "{self.compared_in}" in docs/guides/cli.md.\n')
         formatter.write("\nExamples:\n" + "".join(f"  {line}\n" for line in self.examples))
 
 

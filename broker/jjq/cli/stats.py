@@ -20,7 +20,7 @@ from jjq.cli.parsing import Command, option
 from jjq.system import posix
 
 
-@click.command(cls=Command, examples=["jjq stats", "jjq stats flights --json"])
+@click.command(cls=Command, compared_in="Inspect a store", examples=["jjq stats", "jjq stats flights --json"])
 @click.argument("topic", required=False)
 def stats(cli: Invocation, topic: str | None) -> int:
     """Print statistics for topics, consumers and maintenance."""
@@ -30,7 +30,9 @@ def stats(cli: Invocation, topic: str | None) -> int:
     return output.report_damage(snapshot["damaged"], as_json=cli.json)
 
 
-@click.command(cls=Command, examples=["jjq top flights --interval 0.5", "jjq top --once --json"])
+@click.command(
+    cls=Command, compared_in="Inspect a store", examples=["jjq top flights --interval 0.5", "jjq top --once --json"]
+)
 @click.argument("topic", required=False)
 @option("--interval SECONDS", "Time between updates.", lambda text: arguments.seconds(text, 0.05, 3600), default="2")
 @option("--once", "Print one snapshot after one interval, then exit.")

@@ -18,7 +18,9 @@ if TYPE_CHECKING:
     from jjq.store import Store
 
 
-@click.command(cls=Command, examples=["jjq status", "jjq status flights --problems --json"])
+@click.command(
+    cls=Command, compared_in="Inspect a store", examples=["jjq status", "jjq status flights --problems --json"]
+)
 @click.argument("topic", required=False)
 @option("--problems", "Include only those that need attention.")
 def status(cli: Invocation, topic: str | None, problems: bool) -> int:

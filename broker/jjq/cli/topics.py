@@ -157,7 +157,7 @@ def _to_config(options: dict[str, Any]) -> dict[str, Any]:
 @map_option
 @option(
     "--key COLUMNS",
-    "Comma-separated columns that identify a row. The key and the partitions cannot change later.",
+    "Comma-separated columns that identify a row. Once there is a key, it and the partitions cannot change.",
     _column_names,
     cls=SettingOption,
 )
@@ -424,7 +424,7 @@ def versions(cli: Invocation, topic: str, limit: int | None) -> None:
     cli.show(history, output.Table(rows, "no versions"))
 
 
-@group.command(examples=["jjq topic revert totals"])
+@group.command(compared_in="Undo or start again", examples=["jjq topic revert totals"])
 @_name
 @click.option("--force", is_flag=True, help="Revert even if the topic has gained records since it was swapped in.")
 def revert(cli: Invocation, topic: str, force: bool) -> None:

@@ -27,7 +27,7 @@ class WriterNotFound(JjqError):
     code = "writer_not_found"
 
 
-@group.command("list", examples=["jjq writer list"])
+@group.command("list", compared_in="Inspect a store", examples=["jjq writer list"])
 def list_writers(cli: Invocation) -> None:
     """List Spark queries and Delta exports with their lag, and other writers."""
     with cli.open() as store:
@@ -90,7 +90,7 @@ def retire(cli: Invocation, job: str) -> None:
     cli.show({"id": job_id, "retired": True}, f"job {job_id} retired; it is listed again if it commits")
 
 
-@group.command(examples=["jjq writer rewind late-flights --version 7"])
+@group.command(compared_in="Undo or start again", examples=["jjq writer rewind late-flights --version 7"])
 @click.argument("writer")
 @click.option("--version", type=int, metavar="N", required=True, help="The version to which the target was restored.")
 def rewind(cli: Invocation, writer: str, version: int) -> None:
@@ -127,7 +127,7 @@ def accept(cli: Invocation, writer: str) -> None:
     cli.show({"id": writer, "accepted": True}, f"writer {writer} {state}; restart its query")
 
 
-@group.command(examples=["jjq writer reset loader --yes"])
+@group.command(compared_in="Undo or start again", examples=["jjq writer reset loader --yes"])
 @click.argument("writer")
 @arguments.yes_option
 def reset(cli: Invocation, writer: str, yes: bool) -> None:

@@ -36,6 +36,13 @@ def test_record_keeps_event_attributes_and_named_headers(front: RunningServer, s
     ]
 
 
+def test_structured_event_keeps_its_content_type_only_if_it_is_named(front: RunningServer):
+    headers = {"Content-Type": "application/cloudevents+json"}
+    for url in (URL, f"{URL}?headers=Content-Type"):
+        front.json("POST", url, content=b'{"specversion": "1.0", "id": "1"}', headers=headers)
+    assert stored_headers(front.store) == [None, [("content-type", b"application/cloudevents+json")]]
+
+
 def test_attributes_are_unquoted_and_decoded_once():
     stored_by_sent = {
         b"Euro%20%e2%82%AC": "Euro €".encode(),

@@ -100,7 +100,8 @@ async def push_records(request: Request) -> dict[str, Any]:
     "push",
     "Push the body as one record's value. This suits webhooks and devices, since the content type is ignored. A topic "
     "without a schema stores the body unchanged, and one with a schema takes a JSON object of its columns. The record "
-    "keeps a CloudEvent's `ce-*` headers and its Content-Type. The topic is created on first use.",
+    "keeps a binary CloudEvent's `ce-*` headers and Content-Type. A structured CloudEvent has no `ce-*` header, so name "
+    "Content-Type in `headers` to keep it. The topic is created on first use.",
     parameters=[
         TOPIC,
         query("key", "Record key."),

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import argparse
-import contextlib
 import cProfile
-import importlib
 import json
 import pstats
 import subprocess
@@ -16,7 +14,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import jjq
-from tests.bench import HEADLINE, MODULES, Benchmark
+from tests.bench import HEADLINE, Benchmark
+from tests.bench.registry import benchmarks
 from tests.bench.results import RESULTS, Results, measured_commit
 from tests.bench.run import CACHE, Run, machine
 from tests.bench.table import markdown, plain
@@ -24,31 +23,6 @@ from tests.compat.harness import RELEASES, release_named
 
 ROOT = Path(__file__).resolve().parents[2]
 MEMORY_DISKS = ("tmpfs", "ramfs")
-OWN_IMPORT_PATH = (
-    "kafka",
-    "delta",
-    "release",
-    "services",
-    "spark_start",
-)  # their processes would not import the chosen release
-
-
-def benchmarks() -> dict[str, Benchmark]:
-    """All benchmarks by name, in definition order."""
-    found: dict[str, Benchmark] = {}
-    for module in MODULES:
-        found |= importlib.import_module(f"tests.bench.{module}").BENCHMARKS
-    return found
-
-
-def released_benchmarks() -> dict[str, Benchmark]:
-    """The benchmarks that can run on the release that this process has imported."""
-    found: dict[str, Benchmark] = {}
-    for module in MODULES:
-        if not module.startswith(OWN_IMPORT_PATH):
-            with contextlib.suppress(ImportError):
-                found |= importlib.import_module(f"tests.bench.{module}").BENCHMARKS
-    return found
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -84,7 +58,7 @@ def main(arguments: list[str] | None = None) -> int:
         command = [sys.executable, "-m", "tests.bench", *(sys.argv[1:] if arguments is None else arguments)]
         return subprocess.run(command, cwd=ROOT, env=release_named(options.release).environment()).returncode
 
-    known = released_benchmarks() if options.release else benchmarks()
+    known = benchmarks(is_release=bool(options.release))
     whole = [given for given in options.names or HEADLINE if given in known]
     prefixes = tuple(given for given in options.names if given not in known)
     chosen = {n: b for n, b in known.items() if options.all or n in whole or n.startswith(prefixes)}

@@ -3,6 +3,8 @@
 import importlib
 import json
 import os
+import subprocess
+import sys
 import sysconfig
 from pathlib import Path
 from xml.etree import ElementTree as ET
@@ -19,7 +21,7 @@ from tests.bench.results import PAGE, TABLE, Results
 from tests.bench.run import Run, machine
 from tests.bench.services.delivery import saturation_rate
 from tests.bench.table import Row, at_least, at_most_more, plain
-from tests.compat.harness import run_python
+from tests.compat.harness import LATEST, run_python
 
 # Spark benchmarks take at least Spark's startup time, and Kafka comparisons download Kafka.
 BENCHMARKS: dict[str, Benchmark] = {}
@@ -72,7 +74,9 @@ def test_an_interrupted_run_keeps_its_results_and_resumes(tmp_path, monkeypatch)
             raise errors.pop(name)
         return [Row(name, "peer", "/s", [len(ran)], [2])]
 
-    monkeypatch.setattr(command, "benchmarks", lambda: {each: lambda _, name=each: benchmark(name) for each in "abc"})
+    monkeypatch.setattr(
+        command, "benchmarks", lambda is_release: {each: lambda _, name=each: benchmark(name) for each in "abc"}
+    )
     monkeypatch.setattr(command, "MEMORY_DISKS", ())
     monkeypatch.setattr(command, "measured_commit", lambda: "first")
     path = tmp_path / "results.json"
@@ -90,6 +94,23 @@ def test_an_interrupted_run_keeps_its_results_and_resumes(tmp_path, monkeypatch)
 def test_a_release_is_measured_under_its_own_name(tmp_path, capfd):
     assert main(["push-always", "--release", "0.3.0", "--quick", "--dir", str(tmp_path)]) == 0
     assert "push-always@0.3.0:" in capfd.readouterr().err
+
+
+@pytest.mark.slow
+def test_a_release_and_the_checkout_import_the_same_benchmarks(tmp_path):
+    program = (
+        "import sys; from tests.bench.__main__ import main; main(sys.argv[1:]);"
+        "print(*sorted(name for name in sys.modules if name.startswith('tests.')))"
+    )
+
+    def imported_modules(*options, environment=None):
+        arguments = [sys.executable, "-c", program, "push-always", "--quick", "--dir", tmp_path, *options]
+        output = subprocess.check_output(arguments, cwd=command.ROOT, env=environment, text=True)
+        return output.splitlines()[-1].split()
+
+    modules = imported_modules()
+    assert "tests.bench.push" in modules
+    assert modules == imported_modules("--release", str(LATEST), environment=LATEST.environment())
 
 
 def test_the_published_tables_match_the_saved_results():

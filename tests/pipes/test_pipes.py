@@ -332,6 +332,28 @@ def test_source_deleted_under_a_running_pipe_gives_the_usual_problem(store):
     assert {(each.state, each.problem) for each in store.pipes()} == {("stopped", store.pipe("second").problem)}
 
 
+def test_idle_pipe_stops_when_its_source_is_deleted_but_still_cached(store, monkeypatch):
+    source = source_of(store, {"id": 1})
+    store.create_pipe("orders", "table")
+    runner = PipeRunner(store.context, lambda *_: True)
+    runner.catch_up()
+    cached_row = store.context.topic_row(source.id)
+    store.delete_topic("orders")
+    monkeypatch.setattr(store.context, "topic_row", lambda _: cached_row)  # as in a process that did not delete it
+    runner._refresh()
+    assert [pipe.state for pipe in PipeCatalog(store.context.catalog.driver).all()] == ["stopped"]
+
+
+def test_pipe_is_shown_as_stopped_as_soon_as_its_source_is_deleted(store, through_broker):
+    source_of(store, {"id": 1})
+    store.create_pipe("orders", "table")
+    store.run_pipes()
+    store.delete_topic("orders")
+    source_of(store, {"id": 2})
+    assert store.pipe("table").state == "stopped"
+    assert [pipe.state for pipe in store.run_pipes()] == ["stopped"]
+
+
 @pytest.mark.parametrize("rival", ["run_pipes", "pause_pipe", "delete_pipe"])
 def test_overtaken_commit_writes_nothing(store, monkeypatch, rival):
     source = source_of(store, {"id": 1})

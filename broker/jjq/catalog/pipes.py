@@ -64,6 +64,10 @@ class PipeRow(NamedTuple):
         )
 
     @property
+    def deleted_source_problem(self) -> str:
+        return f"the source {self.settings.source!r} was deleted"
+
+    @property
     def visible_name(self) -> str:
         return self.name.removeprefix(REBUILD)
 

@@ -382,6 +382,8 @@ def _check_no_loop(pipes: list[PipeRow], settings: PipeSettings) -> None:
 def _build_pipe_info(
     pipe: PipeRow, progress: dict[int, PipeProgress], source: TopicOffsets | None, rescued: int
 ) -> PipeInfo:
+    if pipe.state == "running" and pipe.partitions is None:  # its runner has yet to notice
+        pipe = pipe._replace(state="stopped", problem=pipe.deleted_source_problem)
     settings = pipe.settings
     delay = None
     if pipe.state == "running":

@@ -48,6 +48,8 @@ class _ActivePipe:
     """A running pipe. One process decodes all its partitions, so that it can merge their records by timestamp."""
 
     def __init__(self, context: Context, worker: PipeWorker) -> None:
+        if worker.pipe.partitions is None:  # this process may still have the source's row in its cache
+            raise TopicDeleted(worker.pipe.deleted_source_problem)
         self.worker = worker
         self.source = open_topic(context, context.topic_row(worker.pipe.source_id))
         self.partitions: list[int] = []
@@ -189,7 +191,7 @@ class PipeRunner:
                     active_pipe = _ActivePipe(self._context, worker)
                 except TopicDeleted:
                     try:
-                        worker.stop_pipe(f"the source {pipe.settings.source!r} was deleted")
+                        worker.stop_pipe(pipe.deleted_source_problem)
                     except PipeConflict:  # a correction has moved the pipe to another topic
                         self._refresh()
                         return

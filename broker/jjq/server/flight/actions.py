@@ -21,7 +21,7 @@ from jjq.model import StagedFile, TopicRow, check_name_is_current, is_hidden
 from jjq.server.auth.guard import PERMISSION_FOR, Caller, Guard
 from jjq.server.counters import ConcurrencyLimit, RequestCounters
 from jjq.server.flight.sessions import SILENCE_S, FlightSession, FlightSessions, trim_oldest
-from jjq.server.operations.internals import cluster_of, store_time_us
+from jjq.server.operations.internals import cluster_of, internals, store_time_us
 from jjq.server.operations.jobs import visible_jobs, visible_readers
 from jjq.server.operations.pipes import visible_pipes
 from jjq.server.operations.reports import hide_location
@@ -473,7 +473,7 @@ def maintain(
     call.caller.authorize("maintain", None)
     # Older clients reject unknown fields.
     omitted_fields = () if check_bool(tables, "tables") else ("snapshots", "snapshot_bytes")
-    report = call.store.backend.maintain(None, grace_us, optimized_id)
+    report = internals(call.store).maintain(None, grace_us, optimized_id)
     fields = _fields_for_client(call, report.to_dict(), cold)
     return {name: value for name, value in fields.items() if name not in omitted_fields}
 

@@ -53,6 +53,7 @@ from jjq.format.statistics import Bounds
 from jjq.history.epochs import TopicLineages
 from jjq.history.failovers import Failover
 from jjq.model import Position, Slice, StagedFile, TopicRow, Where
+from jjq.reports import MaintenanceReport
 from jjq.storage.bucket.object_store import OWNER
 from jjq.storage.bucket.range_cache import CACHE
 from jjq.storage.cluster import Cluster, PipeShare, owner_of
@@ -228,6 +229,7 @@ class Internals(Protocol):
     ) -> None: ...
     def read_staged_keys(self, staged: Sequence[StagedFile]) -> Iterator[pa.RecordBatch]: ...
     def begin_serving(self) -> None: ...
+    def maintain(self, progress: None, grace_us: int | None, optimized_id: str | None) -> MaintenanceReport: ...
 
     def warm(self) -> None:
         """Start to load the archived segments at which subscribers are waiting."""

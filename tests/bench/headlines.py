@@ -18,30 +18,21 @@ class Headline(NamedTuple):
 
 
 HEADLINES = {
-    "From Kafka's producers to a table, against Kafka and Delta Lake": (
-        Headline("Delay at 20,000 events a second, with a pipe", "ingest-path", "pipe: .* 20,000"),
+    "20,000 events a second from Kafka's producers": (
+        Headline("Delay to a table, against Kafka and Delta Lake", "ingest-path", "pipe: .* 20,000"),
+        Headline("Median wait for an acknowledgement, against Kafka", "ingest-acks", ".* 20,000 .*: median", "Kafka"),
+    ),
+    "Single records to 40 subscribers, against Kafka": (
+        Headline("Time per record, at the highest rate without queuing", "delivery", "subscribers: saturation"),
     ),
     "Spark, against its connector for Kafka": (
         Headline("Read 100-byte values", "kafka-source", "Spark batch read, 100 B"),
     ),
-    "Enriching a stream from five million keys, against Spark's join": (
-        Headline("A micro-batch of 2,000 rows, with lookup", "spark-enrich", "5,000,000 keys, .* 2,000 rows"),
-    ),
-    "Spark SQL, against Delta Lake": (
+    "Tables, against Delta Lake": (
         Headline("GROUP BY on 4 million rows", "delta-queries", "group by"),
         Headline("A stream's MERGE of 2,000 rows into five million keys", "delta-merge", "MERGE"),
         Headline("UPDATE of all 10 million rows", "delta-update", "UPDATE"),
-    ),
-    "Lookups among two million keys, against PostgreSQL": (
-        Headline("1,000 keys at once, embedded", "lookups", "get_many .* embedded"),
-        Headline("One key through a broker", "lookups", "get among .* broker"),
-    ),
-    "Synced single pushes through a broker, against PostgreSQL": (
-        Headline("256 concurrent callers", "callers", "apush, 256 .* broker"),
-        Headline("One caller", "callers", "apush, one .* broker"),
-    ),
-    "Disk space for two million JSON events": (
-        Headline("Their table and its history, against Delta's current rows", "space", "their keyed table"),
+        Headline("Disk space with the history, against current rows", "space", "their keyed table"),
     ),
 }
 Ratios = dict[str, dict[str, float]]

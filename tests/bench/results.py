@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import jjq
-from tests.bench import figures, headlines
+from tests.bench import headlines
 from tests.bench.layouts import LAYOUTS, Lines, comparisons
 from tests.bench.table import Row
 
@@ -73,8 +73,7 @@ class Results:
         partial.replace(self._path)
 
     def render(self, page: str) -> str:
-        """Return the page with current tables and figures."""
-        page = figures.fill_in(page, self.entries)
+        """Return the page with current tables."""
         summary = _markdown(headlines.table(headlines.time_ratios(self.entries)))
         page = HEADLINE_TABLE.sub(lambda found: found[1] + summary, page)
         return TABLE.sub(lambda found: found[1] + self.table(found[2].split(), found[3] or ""), page)

@@ -180,13 +180,6 @@ def test_every_headline_names_a_row_of_its_benchmark():
     assert found == {group: [line.label for line in lines] for group, lines in headlines.HEADLINES.items()}
 
 
-def test_a_figure_in_prose_follows_the_saved_result():
-    results = Results()
-    results.entries["ingest-sustained"]["rows"] = [["pipe: highest rate", "2.5k/s", "Kafka", "80k/s", "0.03"]]
-    page = "jjq takes <!--=pipe-rate-->{}<!--/-->, and Kafka <!--=kafka-rate-->{}<!--/-->."
-    assert results.render(page.format("1", "")) == page.format("2,500", "80,000")
-
-
 def test_results_record_the_options_that_python_was_built_with(tmp_path, monkeypatch):
     monkeypatch.setitem(sysconfig.get_config_vars(), "CONFIG_ARGS", "'--prefix=/shared' '--enable-optimizations'")
     build = machine(tmp_path)["python_build"]

@@ -285,7 +285,7 @@ def test_rebuilt_catalog_stops_a_pipe_and_keeps_its_position(tmp_path):
         assert (progress(store), column(store)) == (("running", 0, 2, 0), [1, 2])
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_migration_keeps_pipes(tmp_path, database, bucket):
     with jjq.open(tmp_path / "store", maintenance=False) as store:
         source = source_of(store, {"id": 1})

@@ -59,7 +59,6 @@ def test_queries_and_statements(spark: SparkSession, store: jjq.Store) -> None:
     assert [topic.name for topic in store.topics()] == ["flights", "users"]
 
 
-@pytest.mark.exhaustive
 def test_a_catalog_is_registered_from_another_thread(spark: SparkSession, store: jjq.Store, tmp_path: Path) -> None:
     def register_and_count() -> tuple[bool, int]:
         register_catalog(spark, "threaded", path=tmp_path / "store")
@@ -236,7 +235,6 @@ def test_other_statements_fail_and_change_nothing(
     assert store.offsets() == before
 
 
-@pytest.mark.exhaustive
 def test_each_reference_has_its_own_options_or_they_are_refused(spark: SparkSession, store: jjq.Store) -> None:
     query = 'SELECT month FROM jjq.flights WITH (startingOffsets \'{"flights":{"0":2}}\') UNION ALL SELECT delay FROM jjq.flights'
     if SPARK >= (4, 3):

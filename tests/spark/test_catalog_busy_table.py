@@ -9,7 +9,7 @@ import pytest
 from tests.support.spark_catalog import store  # noqa: F401
 
 # ruff: noqa: F811
-pytestmark = [pytest.mark.spark, pytest.mark.exhaustive, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.spark, pytest.mark.timeout(900)]
 TODAY = 9
 
 
@@ -36,6 +36,7 @@ def pairs(rows):
     return sorted((row["day"], row["id"]) for row in rows)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("correct", [by_statements, by_overwrites])
 def test_corrections_succeed_beside_a_sink_a_stream_and_a_subscriber(spark, store, tmp_path, correct):
     spark.sql("CREATE TABLE jjq.t (id BIGINT, day BIGINT) PARTITIONED BY (day)")

@@ -33,7 +33,6 @@ def test_a_delete_without_a_key_keeps_the_other_records(spark, store):
     assert store.topic("log").read(metadata=metadata).read_all() == before.take([1, 3])
 
 
-@pytest.mark.exhaustive
 def test_a_delete_without_a_key_keeps_the_topic_unless_a_row_matches(spark, store):
     topic = store.topic("log")
     spark.sql("DELETE FROM jjq.log WHERE id > 0 AND hash(id) = 0")
@@ -48,7 +47,6 @@ def test_a_delete_without_a_key_keeps_the_topic_unless_a_row_matches(spark, stor
         assert stored(store, name) == []
 
 
-@pytest.mark.exhaustive
 def test_a_merge_may_delete_and_insert_one_key(spark, store):
     spark.sql(
         "MERGE INTO jjq.users u USING (VALUES (1, 'A'), (2, 'Z'), (3, 'B') s(id, name)) s ON u.name = s.name "
@@ -57,7 +55,6 @@ def test_a_merge_may_delete_and_insert_one_key(spark, store):
     assert stored(store) == [(1, "A"), (2, "Z"), (3, "B")]
 
 
-@pytest.mark.exhaustive
 def test_a_merge_takes_metadata_columns_from_its_source(spark, store):
     merge = "MERGE INTO jjq.users u USING (SELECT id, _offset AS n FROM jjq.users WHERE id = 1) s ON u.id = s.id"
     with pytest.raises(Exception, match="InvalidArgument"):
@@ -66,7 +63,6 @@ def test_a_merge_takes_metadata_columns_from_its_source(spark, store):
     assert stored(store) == [(1, "first"), BOB, CY]
 
 
-@pytest.mark.exhaustive
 def test_an_overwrite_never_reads_its_table_from_the_cache(spark, store):
     spark.sql("CACHE TABLE jjq.log")
     store.topic("log").push({"id": 4, "name": "Di"})
@@ -81,7 +77,6 @@ def test_an_overwrite_never_reads_its_table_from_the_cache(spark, store):
     assert stored(store, "log") == [(3,), (4,), (5,)]
 
 
-@pytest.mark.exhaustive
 def test_keys_change_by_overwrite_but_not_by_update(spark, store):
     with pytest.raises(Exception, match="INSERT OVERWRITE"):
         spark.sql("UPDATE jjq.users SET id = id + 1")
@@ -89,7 +84,6 @@ def test_keys_change_by_overwrite_but_not_by_update(spark, store):
     assert stored(store) == [(2, "Ann"), (3, "Bob"), (4, "Cy")]
 
 
-@pytest.mark.exhaustive
 def test_changes_follow_a_sequence_and_a_composite_key(spark, store, request):
     if SPARK < (4, 3):  # as the reference advises
         spark.conf.set("spark.sql.readSideCharPadding", False)
@@ -197,7 +191,6 @@ def test_a_table_is_replaced_from_itself_and_views_follow(spark, store):
     assert stored(store, "log") == [("Cy", 3)]
 
 
-@pytest.mark.exhaustive
 def test_an_overwrite_with_other_columns_keeps_the_key_but_a_replacement_does_not(spark, store):
     spark.table("jjq.users").drop("name").write.mode("overwrite").saveAsTable("jjq.users")
     assert (stored(store), store.topic("users").key, store.topic("users").partitions) == (
@@ -234,7 +227,6 @@ def test_tables_are_altered_renamed_and_dropped(spark, store):
     assert spark.sql("SHOW SCHEMAS IN jjq").collect() == [("changes",), ("topics",)]
 
 
-@pytest.mark.exhaustive
 def test_merge_schema_never_cuts_a_number(spark, store):
     spark.sql("CREATE TABLE jjq.prices (id INT, price INT) TBLPROPERTIES (key 'id')")
     writer = spark.sql("SELECT 9.99D price, 1 id").write.option("mergeSchema", True).mode("append")
@@ -254,7 +246,6 @@ def test_merge_schema_never_cuts_a_number(spark, store):
         assert stored(store, "prices") == [(1, 9.99, None, None), (2, 6, "b", 7), (3, None, "a", None)]
 
 
-@pytest.mark.exhaustive
 def test_a_repeated_transaction_is_skipped_even_if_it_created_the_table(spark, store):
     for version in (0, 0, 1):
         writer = spark.range(version, version + 1).write.options(txnAppId="load", txnVersion=version)
@@ -262,7 +253,6 @@ def test_a_repeated_transaction_is_skipped_even_if_it_created_the_table(spark, s
     assert stored(store, "t") == [(0,), (1,)]
 
 
-@pytest.mark.exhaustive
 def test_a_cached_table_follows_writes_under_any_name(spark, store):
     spark.sql("CACHE TABLE jjq.users")
     spark.sql("INSERT INTO jjq.changes.users VALUES (1, NULL, true)")
@@ -274,7 +264,6 @@ def test_a_cached_table_follows_writes_under_any_name(spark, store):
     assert spark.table("jjq.users").collect() == [("Di",)]
 
 
-@pytest.mark.exhaustive
 def test_streams_merge_and_replace_but_never_pile_up_results(spark, store, tmp_path):
     def merge(batch, _):
         batch.createOrReplaceTempView("batch")

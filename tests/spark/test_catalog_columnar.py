@@ -62,7 +62,6 @@ def test_every_type_equals_the_row_path(spark, store, codegen):
         assert_same_as_rows(spark, f"SELECT to_json(struct(*)) FROM {source} WHERE c0")
 
 
-@pytest.mark.exhaustive
 def test_other_types_use_rows_only_if_they_are_read(spark, store):
     columns = (
         "1 id, 'a' COLLATE UTF8_LCASE name, array(parse_json('[1]')) variants, INTERVAL '1 2:3:4' DAY TO SECOND span"
@@ -82,7 +81,6 @@ def large(store):
     store.create_topic("large", schema=table.schema).push_table(table)
 
 
-@pytest.mark.exhaustive
 def test_values_that_spark_keeps_survive_later_batches(spark, large):
     kept = "min(text), first(text), min_by(array(text), id), sort_array(collect_set(if(id % 99991 = 0, text, null)))"
     assert_same_as_rows(spark, f"SELECT {kept} FROM jjq.large")
@@ -96,7 +94,6 @@ def wait_until(condition):
         time.sleep(0.05)
 
 
-@pytest.mark.exhaustive
 def test_memory_of_rows_is_released_after_a_limit_a_failure_and_a_cancellation(spark, large, request):
     """Columns stay on the heap."""
     spark.conf.set(SETTING, False)

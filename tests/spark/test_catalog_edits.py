@@ -11,7 +11,7 @@ from pyspark_jjq.versions import SPARK
 from tests.support.spark_catalog import ANN, BOB, CY, UPSERT, refused, store, stored  # noqa: F401
 
 # ruff: noqa: F811
-pytestmark = [pytest.mark.spark, pytest.mark.exhaustive]
+pytestmark = pytest.mark.spark
 
 METADATA = ["_partition", "_key", "_headers", "_timestamp"]
 
@@ -58,6 +58,7 @@ def test_an_update_keeps_the_other_values_of_every_type(spark, store):
     assert repr(records(store)) == repr([first, second | {"id": 7}])
 
 
+@pytest.mark.exhaustive
 def test_a_merge_that_matches_nothing_appends_beside_a_consumer(spark, store):
     store.create_subscriber("log", "s")
     spark.sql(merge("(4, 'Di')"))

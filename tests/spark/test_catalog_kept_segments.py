@@ -6,7 +6,7 @@ from tests.support.kept_segments import ROWS, checksums, contents, load
 from tests.support.spark_catalog import store  # noqa: F401
 
 # ruff: noqa: F811
-pytestmark = [pytest.mark.spark, pytest.mark.exhaustive]
+pytestmark = pytest.mark.spark
 
 STATEMENTS = {  # with the values of n that the day then has
     "DELETE FROM jjq.t WHERE day = 1 AND n > 0": [0],

@@ -9,7 +9,7 @@ import jjq
 from jjq.integration import store_time_us
 from pyspark_jjq import register_catalog
 
-pytestmark = [pytest.mark.spark, pytest.mark.exhaustive, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.spark, pytest.mark.timeout(900)]
 
 KEYS = range(8)
 KEYED = ("delete", "update", "merge", "overwrite", "replace where", "truncate", "undo")

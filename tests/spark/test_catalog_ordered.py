@@ -15,7 +15,7 @@ import jjq
 from pyspark_jjq import register_catalog
 from spark_jobs import submit
 
-pytestmark = pytest.mark.exhaustive
+pytestmark = pytest.mark.spark
 
 ROWS_PER_HOUR = {"sparse": 1, "medium": 2, "dense": 4}
 FORMS = {
@@ -49,6 +49,7 @@ def generated(session, reader, operator, form, seed):
     return left.join(right.withColumnRenamed("id", "other"), "at")
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("operator", ["join", "union", "half-marked union"])
 def test_replay_equals_the_batch_query(spark, tmp_path, operator, form):
@@ -68,6 +69,7 @@ def test_replay_equals_the_batch_query(spark, tmp_path, operator, form):
     assert sorted(session.table("replayed").collect()) == sorted(batch.collect())
 
 
+@pytest.mark.exhaustive
 def test_driver_warns_once_of_each_replay_that_may_lose_rows(tmp_path):
     command = [sys.executable, Path(__file__).with_name("programs") / "warnings_job.py"]
     environment = os.environ | submit.spark_environment()

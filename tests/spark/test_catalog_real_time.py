@@ -97,7 +97,6 @@ def test_one_checkpoint_alternates_between_the_modes(session, store, checkpoint)
     assert ids(store) == list(range(10, 400))
 
 
-@pytest.mark.exhaustive
 def test_backlog_over_several_batches_is_copied_once(session, store, checkpoint):
     push(store.create_topic("t", schema={"id": int}, partitions=3), range(3_000_000))
     query = writer_of(session.readStream.table("jjq.t"), checkpoint, "200 milliseconds").toTable("jjq.out")
@@ -106,7 +105,6 @@ def test_backlog_over_several_batches_is_copied_once(session, store, checkpoint)
     assert ids(store) == list(range(3_000_000))
 
 
-@pytest.mark.exhaustive
 def test_every_type_reaches_a_keyed_table_through_a_broker(session, tmp_path_factory, checkpoint):
     path, rng = tmp_path_factory.mktemp("broker") / "store", random.Random(1)
     token = create_token_secret(path, "spark", read="*", write="*", admin="*")
@@ -126,7 +124,6 @@ def test_every_type_reaches_a_keyed_table_through_a_broker(session, tmp_path_fac
         assert repr(out.table().sort_by("id").to_pylist()) == repr(topic.table().sort_by("id").to_pylist())
 
 
-@pytest.mark.exhaustive
 def test_errors_stop_the_query_before_its_batch_ends(session, store, checkpoint):
     topic = store.create_topic("t", schema={"id": int})
     store.create_topic("out", schema={"id": int}, key="id")
@@ -143,7 +140,6 @@ def test_errors_stop_the_query_before_its_batch_ends(session, store, checkpoint)
     wait_until(lambda: descendants(os.getpid(), TASK) <= earlier)
 
 
-@pytest.mark.exhaustive
 def test_aggregate_needs_a_keyed_table(session, store, checkpoint):
     push(store.create_topic("t", schema={"id": int}), [1, 1, 2])
     session.conf.set("spark.sql.shuffle.partitions", 1)
@@ -202,7 +198,6 @@ def test_no_row_is_lost_when_a_child_an_executor_and_the_driver_are_killed(store
         await_all()
 
 
-@pytest.mark.exhaustive
 def test_micro_batches_resume_after_real_time_mode_discarded_an_unfinished_one(session, store, checkpoint):
     topic = store.create_topic("t", schema={"id": int})
     rows = session.readStream.table("jjq.t")
@@ -222,7 +217,6 @@ def test_micro_batches_resume_after_real_time_mode_discarded_an_unfinished_one(s
     assert ids(store) == [0, 1, 1, 1, 2]
 
 
-@pytest.mark.exhaustive
 def test_settings_of_the_mode_allow_stateful_micro_batches(session, store, checkpoint):
     push(store.create_topic("t", schema={"id": int}), [1, 1, 2])
     writer = writer_of(session.readStream.table("jjq.t").distinct(), checkpoint).outputMode("append")

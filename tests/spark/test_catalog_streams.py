@@ -88,7 +88,6 @@ def test_ordered_tables_with_one_watermark_lose_no_rows_across_a_restart(session
     assert [len(rows) for rows in batches.values()] == [110, 110, 110, 110, 1]
 
 
-@pytest.mark.exhaustive
 def test_ordered_table_below_its_minimum_is_read_with_the_others(session, store):
     def rows(*days):
         return pa.table({"day": days, "at": [datetime(2026, 1, day, tzinfo=UTC) for day in days]})
@@ -108,7 +107,6 @@ def test_ordered_table_below_its_minimum_is_read_with_the_others(session, store)
     assert sorted(row.day for row in session.table("days").collect()) == [1, 2, 3, 4]
 
 
-@pytest.mark.exhaustive
 def test_table_continues_a_checkpoint_of_the_format_up_to_an_ending(session, store, tmp_path):
     session.conf.set(ADAPTER_SETTING, False)
     catch_up(session.readStream.format("jjq").load(store.location, topic="clicks"), tmp_path)
@@ -135,7 +133,6 @@ def test_feed_is_a_table_beside_the_current_rows(session, store):
         assert changes.collect() == [(5, 1), (5, 1), (6, 1)]
 
 
-@pytest.mark.exhaustive
 def test_null_group_in_update_mode_continues_with_a_placeholder(session, store, tmp_path):
     store.topic("clicks").push({"id": None})
     out = store.create_topic("out", schema={"id": int, "count": int}, key="id")
@@ -154,7 +151,6 @@ def test_complete_mode_keeps_a_null_group_in_a_table_without_a_key(session, stor
         assert session.table("streams.out").sort("id").collect() == [(None, nulls), (1, 6), (2, 2)]
 
 
-@pytest.mark.exhaustive
 def test_ending_applies_beside_a_source_of_the_format(session, store, tmp_path):
     """Before 4.2, that source makes Spark replace availableNow with a single micro-batch."""
     session.conf.set(ADAPTER_SETTING, False)
@@ -164,7 +160,6 @@ def test_ending_applies_beside_a_source_of_the_format(session, store, tmp_path):
     assert sorted(store.topic("out").read().read_all()["id"].to_pylist()) == [0] * 8 + [1, 2]
 
 
-@pytest.mark.exhaustive
 def test_format_closes_its_windows_with_process_all_available(session, store):
     store.create_topic("t", schema={"at": datetime}).push_many(
         [{"at": datetime(2026, 1, n, tzinfo=UTC)} for n in (1, 5)]
@@ -178,7 +173,6 @@ def test_format_closes_its_windows_with_process_all_available(session, store):
     assert session.table("closed").select("count").collect() == [(1,)]
 
 
-@pytest.mark.exhaustive
 def test_stuck_commit_does_not_stop_another_stream(session, store, tmp_path):
     session.conf.set("spark.jjq.concurrentStreamCalls", 1)
     stuck = store.create_topic("stuck", schema={"id": int})

@@ -9,7 +9,7 @@ import jjq
 import pyspark_jjq
 from tests.compat.skipped_changes import check_skipping
 
-pytestmark = [pytest.mark.spark, pytest.mark.exhaustive]
+pytestmark = pytest.mark.spark
 
 
 @pytest.fixture

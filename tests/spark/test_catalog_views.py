@@ -11,7 +11,7 @@ from tests.support.brokers import serving
 from tests.support.spark_catalog import ANN, BOB, CY, refused, store, stored  # noqa: F401
 
 # ruff: noqa: F811
-pytestmark = [pytest.mark.spark, pytest.mark.exhaustive]
+pytestmark = pytest.mark.spark
 with_views = pytest.mark.skipif(SPARK < (4, 2), reason="views need Spark 4.2")
 
 
@@ -19,6 +19,7 @@ def rows(spark, sql):
     return sorted(map(tuple, spark.sql(sql).collect()))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.skipif(SPARK >= (4, 2), reason="this Spark has views")
 def test_an_older_spark_refuses_views(spark, store):
     refused(spark, "CREATE VIEW jjq.topics.v AS SELECT 1 AS n", "does not support views")

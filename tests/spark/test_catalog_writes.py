@@ -37,7 +37,6 @@ def test_updates_keep_headers_and_objects(spark, store):
     assert [each.references for each in store.list_objects()] == [3]
 
 
-@pytest.mark.exhaustive
 def test_changes_keep_empty_and_null_headers_distinct(spark, store):
     topic = store.topic("users")
     topic.push({"id": 1, "name": "Ann"}, headers={})
@@ -48,7 +47,6 @@ def test_changes_keep_empty_and_null_headers_distinct(spark, store):
     assert changes["_headers"].to_pylist() == [[], None, None, None]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", ["users", "log"])
 def test_a_rewrite_that_would_detach_objects_is_refused(spark, store, name):
     store.topic(name).push_file(b"photo", {"id": 4, "name": "Di"})
@@ -61,7 +59,6 @@ def test_a_rewrite_that_would_detach_objects_is_refused(spark, store, name):
     assert stored(store, name) == [ANN]
 
 
-@pytest.mark.exhaustive
 def test_a_rewrite_keeps_a_column_that_its_frame_does_not_know(spark, store):
     frame = spark.table("jjq.log")
     store.alter_topic("log", add_columns={"age": int}).push({"id": 4, "age": 30})
@@ -71,7 +68,6 @@ def test_a_rewrite_keeps_a_column_that_its_frame_does_not_know(spark, store):
     assert stored(store, "log") == [(4, None, 30)]
 
 
-@pytest.mark.exhaustive
 def test_a_rewrite_does_not_undo_a_trim_in_an_early_stage(spark, store):
     path = store.path
 
@@ -87,7 +83,6 @@ def test_a_rewrite_does_not_undo_a_trim_in_an_early_stage(spark, store):
     assert stored(store, "log") == [CY]
 
 
-@pytest.mark.exhaustive
 def test_a_merge_never_inserts_over_a_row(spark, store):
     merge = "MERGE INTO jjq.users u USING (VALUES {} s(id, name)) s ON u.name = s.name "
     refused(spark, merge.format("(1, 'Di')") + "WHEN NOT MATCHED THEN INSERT *")
@@ -96,7 +91,6 @@ def test_a_merge_never_inserts_over_a_row(spark, store):
     assert stored(store) == [ANN, BOB, CY, (4, "Di")]
 
 
-@pytest.mark.exhaustive
 def test_session_settings_guard_every_statement(spark, store, setting):
     setting(APP_ID, "nightly load")
     for version, statement in enumerate(
@@ -118,7 +112,6 @@ def test_session_settings_guard_every_statement(spark, store, setting):
     assert stored(store) == stored(store, "log") == [ANN, (9, "new")]
 
 
-@pytest.mark.exhaustive
 def test_a_replayed_micro_batch_merges_once(spark, store, tmp_path):
     crashes = [RuntimeError("crash")]
 
@@ -139,7 +132,6 @@ def test_a_replayed_micro_batch_merges_once(spark, store, tmp_path):
     assert stored(store) == [(1, "Ann!")]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", ["users", "log"])
 def test_an_append_only_table_takes_only_new_rows(spark, store, name):
     alter = f"ALTER TABLE jjq.{name} SET TBLPROPERTIES ('delta.appendOnly' = '{{}}')"
@@ -159,7 +151,6 @@ def test_an_append_only_table_takes_only_new_rows(spark, store, name):
     assert stored(store, name) == []
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("actions", [UPSERT, "WHEN NOT MATCHED THEN INSERT *"], ids=["upsert", "insert"])
 def test_a_merge_that_asks_for_evolution_drops_no_column(spark, store, setting, actions):
     rest = "INTO jjq.users u USING (SELECT 4L id, 'Di' name, 30 age) s ON u.id = s.id"
@@ -174,7 +165,6 @@ def test_a_merge_that_asks_for_evolution_drops_no_column(spark, store, setting, 
     assert stored(store)[-1] == (4, "Di", 30)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", ["users", "log"])
 def test_overwrites_take_delta_lakes_options_and_dynamic_mode(spark, store, setting, name):
     def save(columns, **options):
@@ -192,7 +182,6 @@ def test_overwrites_take_delta_lakes_options_and_dynamic_mode(spark, store, sett
     assert save("6L id", overwriteSchema=True) == [(6,)]
 
 
-@pytest.mark.exhaustive
 def test_daily_loads_replace_only_their_partitions(spark, store):
     check_loads(spark, "jjq.visits", "jjq")
 
@@ -237,7 +226,6 @@ def test_dynamic_overwrite_replaces_utc_periods_in_any_time_zone(spark, store, t
     assert [row[0] for row in stored(store, "t")] == [*kept_ids, 9]
 
 
-@pytest.mark.exhaustive
 def test_a_dynamic_overwrite_needs_the_partition_column_unless_it_replaces_the_schema(spark, store):
     session = spark.newSession()
     register_catalog(session, path=store.location)
@@ -259,7 +247,6 @@ def test_a_dynamic_overwrite_needs_the_partition_column_unless_it_replaces_the_s
     assert stored(store, "t") == [(9, None)]
 
 
-@pytest.mark.exhaustive
 def test_defaults_apply_to_new_rows_and_survive_show_create_table(spark, store):
     spark.sql("CREATE TABLE jjq.first (id INT, n INT, word STRING DEFAULT 'new')")
     spark.sql("ALTER TABLE jjq.first ALTER COLUMN n SET DEFAULT 7")
@@ -277,7 +264,6 @@ def test_defaults_apply_to_new_rows_and_survive_show_create_table(spark, store):
     assert sorted(spark.table("jjq.t").collect())[:2] == [(0, None, "new", 5), (1, 7, None, None)]
 
 
-@pytest.mark.exhaustive
 def test_one_of_two_fields_that_differ_in_case_can_be_selected(spark, store):
     rows = pa.table({"s": [{"n": 0, "candle": {"t": 100, "T": 159, "price": 2.5}}]})
     store.create_topic("t", schema=rows.schema).push_table(rows)

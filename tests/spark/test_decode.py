@@ -47,7 +47,6 @@ def test_json_columns_are_inferred_over_all_partitions(spark):
     ]
 
 
-@pytest.mark.exhaustive
 def test_declared_schema_ignores_other_fields_and_fails_on_a_misfit(spark):
     frame = frame_of(spark, [{"n": "7", "at": 1000, "other": 1}, {"n": 2**40}])
     decoded = pyspark_jjq.decode(frame.limit(1), schema="n int, at timestamp", epoch_unit="ms")
@@ -56,7 +55,6 @@ def test_declared_schema_ignores_other_fields_and_fails_on_a_misfit(spark):
         pyspark_jjq.decode(frame, schema="n int").collect()
 
 
-@pytest.mark.exhaustive
 def test_avro_versions_in_a_batch_and_a_stream(spark, tmp_path):
     with serving() as registry, jjq.open(tmp_path / "store") as store:
         values = serialized(registry.url, record("R", id="int"), [{"id": 1}])
@@ -76,7 +74,6 @@ def test_avro_versions_in_a_batch_and_a_stream(spark, tmp_path):
         assert sorted(map(tuple, spark.table("decoded").select("id", "tags").collect())) == expected
 
 
-@pytest.mark.exhaustive
 def test_rescue_gives_the_same_rows_in_any_partitioning(spark):
     values = ['{"l": [], "x": 0, "e": "a"}', '{"l": [9, 10], "x": 0.5, "E": 1}']
     for count in (1, 2):
@@ -87,7 +84,6 @@ def test_rescue_gives_the_same_rows_in_any_partitioning(spark):
     assert [each["_rescued"] for each in rows] == ['{"e":"a"}', '{"E":1}']
 
 
-@pytest.mark.exhaustive
 def test_tasks_of_a_worker_share_schemas(spark):
     with serving() as registry:
         [value], before = serialized(registry.url, record("R", id="int"), [{"id": 1}]), len(registry.requests)
@@ -105,7 +101,6 @@ def test_bare_protobuf_with_an_unknown_field_does_not_fit(spark):
     assert decoded.selectExpr("id", "m.a.n", "_error is null").collect() == [(2**64 - 1, 1, True), (None, None, False)]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("options", "name"),
     [

@@ -90,7 +90,6 @@ def test_without_the_writers_row_a_replayed_micro_batch_counts_twice(
     assert written(store) == sorted(value(ROWS) + value(ROWS)[20:])
 
 
-@pytest.mark.exhaustive
 @needs_full_available_now
 def test_several_replays_and_new_rows_after_them_count_once(
     spark: SparkSession, store: jjq.Store, checkpoint: Path
@@ -115,7 +114,6 @@ def test_a_micro_batch_without_rows_counts_too(spark: SparkSession, store: jjq.S
     assert written(store) == value(10) + value(ROWS)[20:]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(("behind", "in_function"), [(1, False), (2, False), (1, True)])
 def test_a_restored_checkpoint_stops_and_loses_no_row_after_a_reset(
     spark: SparkSession, store: jjq.Store, checkpoint: Path, behind: int, in_function: bool
@@ -200,7 +198,6 @@ def test_worker_killed_during_a_task_leaves_nothing_and_its_rows_are_written_onc
     assert_intact(store)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.timeout(600)
 def test_two_attempts_of_a_task_count_once_and_without_staging_twice(
     store: jjq.Store, checkpoint: Path, large: int
@@ -228,7 +225,6 @@ def test_a_driver_killed_before_the_transaction_writes_the_micro_batch_once(
     assert written(store) == value(ROWS)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.timeout(600)
 @needs_limits
 def test_a_driver_killed_after_the_transaction_writes_the_micro_batch_once(
@@ -264,7 +260,6 @@ def test_a_writer_id_with_a_new_checkpoint_is_refused_until_it_is_reset(
     assert written(store) == sorted(value(ROWS) * 2)
 
 
-@pytest.mark.exhaustive
 def test_without_a_writer_id_a_new_checkpoint_writes_everything_again(
     spark: SparkSession, store: jjq.Store, tmp_path: Path
 ) -> None:
@@ -278,7 +273,6 @@ def for_each_batch(spark: SparkSession, store: jjq.Store, checkpoint: Path, save
     query.option("checkpointLocation", str(checkpoint)).trigger(availableNow=True).start().awaitTermination()
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(("sink", "times"), [("jjq", 2), ("with_micro_batch_ids", 1)])
 def test_two_saves_in_one_foreach_batch_are_two_writes(
     spark: SparkSession, store: jjq.Store, checkpoint: Path, sink: str, times: int
@@ -358,7 +352,6 @@ def test_saves_in_foreach_batch_with_a_writer_id_each_count_once(
     assert written(store) == value(ROWS)
 
 
-@pytest.mark.exhaustive
 def test_write_batches_tells_the_writes_of_a_loop_apart_after_a_crash(
     spark: SparkSession, store: jjq.Store, checkpoint: Path
 ) -> None:

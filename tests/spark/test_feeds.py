@@ -6,7 +6,7 @@ from pyspark.errors import PySparkException
 from pyspark_jjq import register_catalog
 from pyspark_jjq.versions import SPARK
 
-pytestmark = pytest.mark.exhaustive
+pytestmark = pytest.mark.spark
 
 
 @pytest.fixture

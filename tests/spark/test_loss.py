@@ -103,7 +103,6 @@ def test_added_partitions_are_not_data_loss_and_are_read_if_selected(
     losses.partitions_that_are_added(SparkQuery(spark, store, what), running)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(("running", "strict"), cases({("running", "lenient")}, RUNNING, STRICT))
 @needs_limits
 def test_assigned_partition_of_a_recreated_topic_is_read_only_if_it_exists(
@@ -114,7 +113,6 @@ def test_assigned_partition_of_a_recreated_topic_is_read_only_if_it_exists(
     losses.assigned_partition_missing_after_recreation(query, running, strict)
 
 
-@pytest.mark.exhaustive
 def test_lenient_query_reads_topics_that_are_deleted_and_created_under_its_pattern(
     spark: SparkSession, store: jjq.Store, tmp_path: Path
 ) -> None:

@@ -125,7 +125,6 @@ def test_tasks_without_rows_write_no_files_and_lose_none_of_the_others(spark: Sp
     assert sorted(row.id for row in given.frame("t").collect()) == list(range(500, 600))
 
 
-@pytest.mark.exhaustive
 def test_stream_over_empty_topics_and_partitions_runs_and_continues(given: Topics) -> None:
     given.push("flights", [], schema=FLIGHTS, partitions=3)
     given.run(given.stream("flights"), into="copy")

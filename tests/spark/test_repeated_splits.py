@@ -7,7 +7,7 @@ from pyspark.errors import StreamingQueryException
 import pyspark_jjq
 from tests.support.cold import maintain
 
-pytestmark = pytest.mark.exhaustive
+pytestmark = pytest.mark.spark
 
 
 @pytest.mark.parametrize("commit_rows", [10, 700], ids=["by_offsets", "recorded"])

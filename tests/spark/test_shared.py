@@ -53,7 +53,6 @@ def test_executors_with_their_own_directories_write_once_over_few_connections(da
     assert not any(b"s3cret" in each.read_bytes() for each in tmp_path.rglob("*") if each.is_file())
 
 
-@pytest.mark.exhaustive
 def test_a_write_creates_the_store_and_a_running_query_follows_it(spark, database, bucket, tmp_path):
     options = {"url": database.url, "topic": "t"}
     spark.range(5).write.format("jjq").mode("append").save(data=bucket.url, **options)

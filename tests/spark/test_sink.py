@@ -280,7 +280,6 @@ def test_a_stream_writes_a_topic_that_a_stream_reads(spark: SparkSession, store:
     assert (writer.id, writer.query_id, writer.last_batch) == (f"spark:{query.id}", query.id, 2)
 
 
-@pytest.mark.exhaustive
 def test_stream_continues_when_its_topic_gets_more_partitions_than_requested(
     spark: SparkSession, store: jjq.Store, tmp_path: Path
 ) -> None:

@@ -14,7 +14,7 @@ from pyspark.sql import Row, SparkSession
 from pyspark.sql.streaming import StreamingQuery
 
 import jjq
-from tests.support.adapter import needs_full_available_now, needs_limits
+from tests.support.adapter import USES_ADAPTER, needs_full_available_now, needs_limits
 from tests.support.spark_types import FULL, TYPES, read, values
 
 
@@ -163,16 +163,16 @@ def test_sql_reads_a_topic_through_a_view(spark: SparkSession, store: jjq.Store)
         ({"startingOffsets": "soonest"}, "startingOffsets"),
     ],
 )
-def test_jjq_error_is_the_first_and_last_line_of_the_python_traceback(
+def test_jjq_error_is_one_line_without_a_traceback(
     spark: SparkSession, store: jjq.Store, options: dict[str, str], says: str
 ) -> None:
     store.create_topic("flights")
     with pytest.raises(AnalysisException) as caught:
         spark.read.format("jjq").options(**({"subscribe": "flights"} | options)).load(str(store.path))
-    lines = str(caught.value).split("SQLSTATE")[0].strip().splitlines()
-    assert lines[-1].startswith("jjq.errors.")
-    assert says in lines[-1]
-    assert lines[0].endswith(lines[-1])
+    (line,) = str(caught.value).split("SQLSTATE")[0].strip().splitlines()
+    spark_prefix, _, message = line.partition("jjq.errors.")
+    assert spark_prefix.partition(" ")[0] == ("" if USES_ADAPTER else "[PYTHON_DATA_SOURCE_ERROR]")
+    assert says in message
 
 
 def test_directory_without_a_store_is_reported(spark: SparkSession, tmp_path: Path) -> None:
@@ -245,7 +245,6 @@ def test_a_running_stream_sees_what_is_pushed(spark: SparkSession, store: jjq.St
         query.stop()
 
 
-@pytest.mark.exhaustive
 def test_stream_reports_a_recreated_topic_or_continues_with_it(
     spark: SparkSession, store: jjq.Store, tmp_path: Path
 ) -> None:
@@ -259,7 +258,6 @@ def test_stream_reports_a_recreated_topic_or_continues_with_it(
     assert values(stream.run(failOnDataLoss="false")) == [[b"new", b"newer"]]
 
 
-@pytest.mark.exhaustive
 def test_stream_reports_lost_records_or_skips_them(spark: SparkSession, store: jjq.Store, tmp_path: Path) -> None:
     topic = store.create_topic("t")
     topic.push(b"a")

@@ -73,7 +73,6 @@ def test_a_topic_that_appears_while_a_stream_runs_is_read_from_its_beginning(
         query.stop()
 
 
-@pytest.mark.exhaustive
 def test_a_topic_that_appears_while_a_query_is_stopped_is_read_too(
     spark: SparkSession, store: jjq.Store, tmp_path: Path
 ) -> None:

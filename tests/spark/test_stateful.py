@@ -39,7 +39,6 @@ def joined(left: DataFrame, right: DataFrame) -> DataFrame:
     return left.join(right, on=expr(within)).select("flight", "left", "came")
 
 
-@pytest.mark.exhaustive
 def test_two_topics_are_joined_into_a_third(given: Topics) -> None:
     given.push("departures", departures(1, 2, 3), schema="flight int, left timestamp", partitions=2)
     given.push("arrivals", arrivals(2), schema="flight int, came timestamp")

@@ -238,7 +238,6 @@ def test_unsupported_statements_change_nothing(spark: SparkSession, store: jjq.S
     assert len(rows(store)) == 2
 
 
-@pytest.mark.exhaustive
 def test_insert_overwrite_with_options_replaces_the_rows(spark: SparkSession, store: jjq.Store) -> None:
     spark.sql(f"CREATE TABLE flights USING jjq OPTIONS ({options(store)})")
     spark.sql(f"INSERT OVERWRITE flights WITH ({options(store)}) VALUES ('B6', 20)")

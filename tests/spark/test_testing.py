@@ -158,7 +158,6 @@ def test_mismatched_push_writes_nothing_and_creates_no_topic(given: Topics) -> N
     assert given.frame("flights").count() == 3
 
 
-@pytest.mark.exhaustive
 def test_options_and_settings_are_passed_through(given: Topics) -> None:
     given.push("raw", [b"a", b"b"], partitions=2)
     assert given.store.topic("raw").partitions == 2

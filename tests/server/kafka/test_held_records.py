@@ -457,7 +457,7 @@ def test_migration_keeps_an_open_transaction(tmp_path, database, bucket, serve):
     assert (job.commit(), job.wire.committed("g", "in"), column(new.store)) == (0, 7, list(range(1, 50_001)))
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_failover_reports_every_transaction_that_lost_records(bucket):
     with (
         required(services.Postgres) as primary,

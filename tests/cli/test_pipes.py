@@ -74,7 +74,8 @@ def test_warning_is_listed_until_it_is_cleared(cli: Cli) -> None:
     cli.run("topic", "create", "orders")
     cli.run("push", "orders", "--format", "lines", stdin='{"id": 1, "__deleted": "true"}\n')
     cli.run("pipe", "create", "orders", "table", "--key", "id")
-    cli.run("pipe", "run", said=True)
+    is_logged_here = cli.where == str(cli.store)  # otherwise the broker logs the warning
+    assert "__deleted" in cli.text("pipe", "run", said=is_logged_here)
     assert "__deleted" in cli.text("pipe", "list")
     cli.run("pipe", "alter", "table", "--unset", "warnings")
     assert "__deleted" not in cli.text("pipe", "list")

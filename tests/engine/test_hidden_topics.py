@@ -19,7 +19,7 @@ from tests.compat.harness import run_cli
 from tests.support.brokers import serving
 from tests.support.cold import evict_everything, maintain, values
 from tests.support.http import http_serving
-from tests.support.kafka import batch, kafka_serving, until
+from tests.support.kafka import batch, kafka_serving, records_in, until
 from tests.support.locations import location as location
 from tests.support.locations import store as store
 from tests.support.stores import assert_intact
@@ -163,8 +163,9 @@ def test_kafka_clients_see_a_new_topic_after_a_swap_or_revert(tmp_path):
         ):
             change()
             epochs.append(wire.epoch("t"))
-            until(lambda: wire.fetch("t", 0).records)
-            assert value in bytes(wire.fetch("t", 0).records)
+            start = store.topic("t").resolve("earliest")[0]  # a topic that Kafka's clients read reuses no offset
+            until(lambda start=start: wire.fetch("t", start).records)
+            assert [record.value for record in records_in(wire.fetch("t", start).records)] == [value]
         assert epochs == sorted(set(epochs))
         assert [each.name for each in wire.call("Metadata", topics=None).topics] == ["t"]
         replace(store, b"THIRD")

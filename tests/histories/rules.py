@@ -172,12 +172,13 @@ class _Judge:
         self, read: Read, first: Read, passed: list[Write], seen: Counter[Row], waived: set[Row]
     ) -> Iterator[Finding]:
         skip = self.judged(Finding(2, "wrong", read), passed)
+        started_at = self.history.runs[read.client, read.run][0].began  # a failed read can also take a position
         missing = defaultdict(list)
         for row, write, kept_until in self.records:
             if row in seen or row in waived or write.is_uncertain or write.began > read.ended:
                 continue
             is_later = not read.from_end or (write.began > first.ended and not write.restores)
-            is_omitted = write.ended >= first.began and "omits" in self.words(read, [write])
+            is_omitted = write.ended >= started_at and "omits" in self.words(read, [write])
             is_due = is_later and write.ended < read.began and read.ended < kept_until
             if is_due:
                 missing["omits" if is_omitted else "wrong"].append(row)

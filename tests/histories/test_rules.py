@@ -14,6 +14,7 @@ READERS = {
     "feed": (View.REPLICA, "Feed from a read point"),
     "kafka": (View.RECORDS, "Kafka, without a group"),
     "subscriber": (View.RECORDS, "Subscriber"),
+    "skipping": (View.RECORDS, "Spark stream with `skipChangeCommits`"),
 }
 
 
@@ -55,6 +56,10 @@ CASES = {
         read("table", 3, A), read("table", 3, Record(A, is_erased=True)),
     ),
     "skipped record": (2, [read("kafka", 0), write(1, A, B, C), delete(2, A)], read("kafka", 3, C), read("kafka", 3, B, C)),
+    "correction before a failed first read": (
+        2, [write(1, kind=Kind.TRIM), read("skipping", 1, error="data_loss"), read("skipping", 3)],
+        write(0, A, kind=Kind.CORRECT), write(2, A, kind=Kind.CORRECT),
+    ),
     "repeated record": (2, [write(0, A, B), read("kafka", 1, A, B), read("kafka", 3, A)], write(2), delete(2, B)),
     "missed delete": (
         3, [write(0, A), read("feed", 1, A), delete(2, A)], read("feed", 3, A), read("feed", 3, error="data_loss"),

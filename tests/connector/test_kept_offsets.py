@@ -1,5 +1,6 @@
 """A stream with skipChangeCommits makes its topic keep the offsets, and needs no replaced topic once it is past the rows."""
 
+import dataclasses
 import json
 import random
 
@@ -212,3 +213,72 @@ def test_a_batch_refuses_a_saved_range_whose_records_were_replaced(store):
         readers.batch(store, startingOffsets=starts, endingOffsets=ends).partitions()
     with pytest.raises(jjq.OffsetOutOfRange):
         readers.batch(store, endingOffsets=ends).partitions()
+
+
+def redact(store, where):
+    assert store.redact("t", where) == 1
+
+
+def values(rows):
+    return [row["id"] for row in rows]
+
+
+@pytest.fixture
+def lagging(store, monkeypatch):
+    """The position of a stream that has read 1, 2 and 3, but not 5, 7 and 9."""
+    monkeypatch.setattr("jjq.engine.redaction_state.RECHECK_S", 0)
+    push(store, 3)
+    at, _ = drain(skipping(store))
+    push(store, 5, 7, 9)
+    return at
+
+
+def remaining(reader, at):
+    return [value for batch in readers.drain(reader, at)[1] for value in values(batch)]
+
+
+@pytest.mark.parametrize("later", ["nothing", "a correction", "a second redaction", "a redaction by 0.16.0"])
+def test_lagging_stream_does_not_get_redacted_values_from_a_replaced_topic(store, lagging, later):
+    store.delete_rows("t", "id = 1")
+    redact(store, "id = 7")
+    if later == "a correction":
+        store.delete_rows("t", "id = 2")
+    elif later == "a second redaction":
+        redact(store, "id = 3")
+    elif later == "a redaction by 0.16.0":
+        with store.context.storage.topics.lock(store.topic("t").id) as lock:
+            row = store.context.topic_row(store.topic("t").id)
+            entry = {name: value for name, value in row.config["redacted"].items() if name != "ends"}
+            lock.save(dataclasses.replace(row, config=row.config | {"redacted": entry}))
+        redact(store, "id = 3")
+    reader = skipping(store)
+    legacy = LegacyStreamReader(reader.options, reader.rows, [store.topic("t")])
+    end = readers.json_round_trip(legacy.latestOffset())
+    assert values(readers.rows(legacy, legacy.partitions(lagging, end))) == [5, None, 9]
+    assert remaining(reader, lagging) == [5, None, 9]
+
+
+@pytest.mark.parametrize("is_available_now", [False, True])
+def test_stream_in_a_replaced_topic_gets_no_values_after_a_redaction(store, lagging, is_available_now):
+    reader = skipping(store, maxOffsetsPerTrigger=1)
+    if is_available_now:
+        reader.prepareForTriggerAvailableNow()
+    store.delete_rows("t", "id = 1")
+    at, first = readers.advance(reader, lagging)
+    end, second = readers.advance(reader, at)
+    assert values(first + second) == [5, 7]
+    redact(store, "id = 7")
+    redact(store, "id = 9")
+    restarted = skipping(store)
+    assert values(readers.rows(restarted, restarted.partitions(at, end))) == [None]
+    assert remaining(reader, end) == [None]
+
+
+def test_stream_between_removed_rows_stops_only_if_an_unread_record_is_redacted(store, lagging):
+    store.delete_rows("t", "id IN (1, 9)")
+    redact(store, "id = 2")
+    assert remaining(skipping(store), lagging) == [5, 7, 9]
+    redact(store, "id = 7")
+    with pytest.raises(jjq.DataLoss):
+        remaining(skipping(store), lagging)
+    assert remaining(skipping(store, failOnDataLoss=False), lagging) == [3, 5, None]

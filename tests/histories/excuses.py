@@ -179,6 +179,8 @@ def erased_during_read(case):
 )
 def read_of_erased_topic(case):
     finishes_replaced_topic = "omits" in allowed(case.call.guarantee, Kind.REPLACE, True)
+    if finishes_replaced_topic and case.has_passed(*SWAPS) and case.has_passed(Kind.REDACT):
+        return True
     return (case.call.view is View.PAST or finishes_replaced_topic) and case.may_lack_replaced_topic()
 
 

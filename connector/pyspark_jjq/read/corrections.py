@@ -3,21 +3,22 @@
 The table's versions say where that is. A revert brings back a topic with its offsets, so a position also has a version.
 
 The stream makes its topics keep their offsets. If a replaced topic is gone, it reads that topic's stretch from a successor.
-Its position then has the successor's ID and offsets, but still the version of that stretch.
+Its position then has the successor's ID and offsets, but still the version of that stretch. A replaced topic also counts as
+gone if it has unread values that were redacted in its successor.
 """
 
 from __future__ import annotations
 
 import contextlib
 import itertools
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
 import pyarrow as pa
 
 from jjq import InvalidArgument, SchemaMismatch, Topic, TopicDeleted, Version
-from jjq.integration import ANY_VERSION, UNKNOWN_REPLACEMENT, can_represent_fields, resume_at
+from jjq.integration import ANY_VERSION, UNKNOWN_REPLACEMENT, can_represent_fields, redacted_ends, resume_at
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read import ranges
 from pyspark_jjq.read.added_rows import first_added_offsets
@@ -146,6 +147,15 @@ def _has_no_new_rows(topic: Topic, old_id: str) -> bool:
     return steps is not None and steps <= continuation.without_rows
 
 
+def _start_in(offsets: Sequence[StreamOffsets], name: str, topic_id: str) -> TopicPositions | None:
+    """Return where a stream at one position, or with a planned micro-batch, starts to read a topic, if that is known."""
+    entries = offsets[0].topics.get(name), offsets[-1].since.get(name)
+    partitions = {
+        p: start for entry in entries if entry and entry.id == topic_id for p, start in entry.partitions.items()
+    }
+    return TopicPositions(topic_id, partitions) if partitions else None
+
+
 class SkippedCorrections:
     """Leads a stream from replaced topics to their successors. Without skipChangeCommits, it changes nothing."""
 
@@ -202,10 +212,14 @@ class SkippedCorrections:
             (name, positions.id) for topics in end_topics for name, positions in topics.items() if not positions.is_gone
         }
         for name, old_id in sorted(names_and_ids):
-            if find_retained_topic(path, old_id) is not None:
+            old_topic = None
+            with contextlib.suppress(TopicDeleted):
+                old_topic = open_store(path).topic_by_id(old_id)
+            if old_topic is not None and old_topic.name == name:
                 continue
             topic = find_topic(open_store(path), name)
-            if not topic:
+            start = None if is_target else _start_in(offsets, name, old_id)
+            if not topic or (old_topic and not self._has_redacted_values(old_topic, topic, start)):
                 continue
             if len(moved_offsets) > 1:
                 topic = first_retained_successor(path, topic, old_id)
@@ -217,12 +231,20 @@ class SkippedCorrections:
                     self._report_possible_repeats(name, old_id)
         return moved_offsets
 
+    def _has_redacted_values(self, topic: Topic, successor: Topic, start: TopicPositions | None) -> bool:
+        """Return whether a replaced topic may have values, from `start` on, that were redacted in a successor."""
+        ends = redacted_ends(topic.row, successor.row)
+        if not ends or start is None:
+            return ends != {}
+        next_start, _ = self._translate_start(start, successor)
+        return any(position.offset < ends.get(p, 0) for p, position in next_start.partitions.items())
+
     def _report_possible_repeats(self, name: str, topic_id: str) -> None:
         """Report that the stream has lost its exact position, and may read records twice."""
         self._policy.report_loss(
             f"topic {name!r} was corrected, and {_OPTION} can no longer tell this query's unread records from others, "
-            "because replaced topics or versions are no longer kept. A query that continues skips no record, but may get "
-            f"some again, and gets the corrections' new rows; to avoid that, {START_OVER}",
+            "because replaced topics or versions are no longer kept, or have redacted values. A query that continues skips "
+            f"no record, but may get some again, and gets the corrections' new rows; to avoid that, {START_OVER}",
             topic=name,
             id=topic_id,
             continuing="repeats",
@@ -353,7 +375,7 @@ class SkippedCorrections:
             end = self._select_partitions(name, end)
             if stretch_start.id == end.id and not _is_before(stretch_start, end):
                 continue
-            source = self._find_topic_with_records(goal_topic, ids, stretch_index=i, first_index=max(i, source_index))
+            source = self._find_topic_with_records(goal_topic, ids, stretch_start, i, first_index=max(i, source_index))
             if source is None:
                 self._policy.report_erased(name, end.id)
                 continue
@@ -386,17 +408,26 @@ class SkippedCorrections:
             )
 
     def _find_topic_with_records(
-        self, table: Topic, ids: Sequence[str], stretch_index: int, first_index: int
+        self, table: Topic, ids: Sequence[str], start: TopicPositions, stretch_index: int, first_index: int
     ) -> tuple[int, Topic] | None:
         """Find a retained topic that has the records of topic `ids[stretch_index]`. Return its index and handle.
 
-        The topic at `first_index` is tried first, and then the later topics, newest first.
+        That is the topic at `first_index`, unless it is gone or has redacted values from `start` on. Otherwise it is the
+        newest one.
         """
-        for i in (first_index, *range(len(ids) - 1, first_index, -1)):
-            with contextlib.suppress(TopicDeleted):
-                if (topic := table.pinned(ids[i])).row.keeps_offsets_of(ids[stretch_index]):
-                    return i, topic
-        return None
+
+        def retained(indexes: Iterable[int]) -> tuple[int, Topic] | None:
+            for i in indexes:
+                with contextlib.suppress(TopicDeleted):
+                    if (topic := table.pinned(ids[i])).row.keeps_offsets_of(ids[stretch_index]):
+                        return i, topic
+            return None
+
+        first = retained([first_index])
+        newest = retained(range(len(ids) - 1, first_index, -1))
+        if first and newest and self._has_redacted_values(first[1], newest[1], start):
+            return newest
+        return first or newest
 
     def _translate_start(self, start: TopicPositions, topic: Topic) -> tuple[TopicPositions, bool]:
         """Translate start positions to a successor's offsets, and also return whether the translation is exact.

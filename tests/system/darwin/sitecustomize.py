@@ -31,6 +31,11 @@ def sysctlbyname(name, value, *_):
     return 0
 
 
+def unsupported(*_):
+    raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
+
+
+os.sched_getscheduler = unsupported  # for the modules that test the real platform name
 fcntl.fcntl, fcntl.F_FULLFSYNC = darwin_fcntl, 51
 del os.fdatasync, os.eventfd, os.sched_getaffinity
 if hasattr(os, "process_cpu_count"):
@@ -49,7 +54,8 @@ class DarwinLoader(SourceFileLoader):
             super().exec_module(module)
         finally:
             sys.platform = real_name
-        module._libc = lambda: SimpleNamespace(sysctlbyname=sysctlbyname)
+        libc = module._libc
+        module._libc = lambda: SimpleNamespace(sysctlbyname=sysctlbyname, mmap=libc().mmap, munmap=libc().munmap)
 
 
 source = Path(importlib.util.find_spec("jjq").origin).parent / "system" / "platform.py"

@@ -1,6 +1,5 @@
 """A stream with skipChangeCommits makes its topic keep the offsets, and needs no replaced topic once it is past the rows."""
 
-import dataclasses
 import json
 import random
 
@@ -233,52 +232,67 @@ def lagging(store, monkeypatch):
     return at
 
 
+def stream_warnings(caplog):
+    return sum(record.name == "jjq.spark" for record in caplog.records)
+
+
 def remaining(reader, at):
     return [value for batch in readers.drain(reader, at)[1] for value in values(batch)]
 
 
-@pytest.mark.parametrize("later", ["nothing", "a correction", "a second redaction", "a redaction by 0.16.0"])
-def test_lagging_stream_does_not_get_redacted_values_from_a_replaced_topic(store, lagging, later):
+@pytest.mark.parametrize("later", ["nothing", "a correction", "a new row"])
+def test_lagging_stream_does_not_get_redacted_values_from_a_replaced_topic(store, lagging, later, caplog):
     store.delete_rows("t", "id = 1")
     redact(store, "id = 7")
-    if later == "a correction":
-        store.delete_rows("t", "id = 2")
-    elif later == "a second redaction":
-        redact(store, "id = 3")
-    elif later == "a redaction by 0.16.0":
-        with store.context.storage.topics.lock(store.topic("t").id) as lock:
-            row = store.context.topic_row(store.topic("t").id)
-            entry = {name: value for name, value in row.config["redacted"].items() if name != "ends"}
-            lock.save(dataclasses.replace(row, config=row.config | {"redacted": entry}))
-        redact(store, "id = 3")
+    if later != "nothing":
+        store.overwrite_topic("t", [{"id": 20}] * (later == "a new row"), "id IN (2, 20)")
     reader = skipping(store)
     legacy = LegacyStreamReader(reader.options, reader.rows, [store.topic("t")])
     end = readers.json_round_trip(legacy.latestOffset())
     assert values(readers.rows(legacy, legacy.partitions(lagging, end))) == [5, None, 9]
     assert remaining(reader, lagging) == [5, None, 9]
+    assert stream_warnings(caplog) == 0
 
 
-@pytest.mark.parametrize("is_available_now", [False, True])
-def test_stream_in_a_replaced_topic_gets_no_values_after_a_redaction(store, lagging, is_available_now):
+def test_stream_leaves_a_replaced_topic_after_a_redaction(store, lagging):
     reader = skipping(store, maxOffsetsPerTrigger=1)
-    if is_available_now:
-        reader.prepareForTriggerAvailableNow()
     store.delete_rows("t", "id = 1")
     at, first = readers.advance(reader, lagging)
-    end, second = readers.advance(reader, at)
-    assert values(first + second) == [5, 7]
     redact(store, "id = 7")
-    redact(store, "id = 9")
-    restarted = skipping(store)
-    assert values(readers.rows(restarted, restarted.partitions(at, end))) == [None]
-    assert remaining(reader, end) == [None]
+    assert values(first) + remaining(reader, at) == [5, None, 9]
 
 
-def test_stream_between_removed_rows_stops_only_if_an_unread_record_is_redacted(store, lagging):
-    store.delete_rows("t", "id IN (1, 9)")
-    redact(store, "id = 2")
-    assert remaining(skipping(store), lagging) == [5, 7, 9]
+@pytest.mark.parametrize("change", ["delete on both sides", "revert", "overwrite", "backlog", "available now"])
+def test_stream_that_must_finish_a_replaced_topic_warns_of_a_redaction(store, lagging, change, caplog):
+    reader = skipping(store, maxOffsetsPerTrigger=1, **{"eventTimeOrder": "_timestamp"} if change == "backlog" else {})
+    if change == "available now":
+        reader.prepareForTriggerAvailableNow()
+    at, first = readers.advance(reader, lagging)
+    if change == "overwrite":
+        store.overwrite_topic("t", [{"id": 7}])
+    else:
+        store.delete_rows("t", "id IN (1, 9)" if change == "delete on both sides" else "id = 1")
+    if change == "revert":
+        store.revert_topic("t")
     redact(store, "id = 7")
-    with pytest.raises(jjq.DataLoss):
-        remaining(skipping(store), lagging)
-    assert remaining(skipping(store, failOnDataLoss=False), lagging) == [3, 5, None]
+    assert values(first) + remaining(reader, at) == [5, 7, 9]
+    assert stream_warnings(caplog) == 1
+
+
+def test_backlog_goes_on_after_an_erasure_and_another_correction(store, lagging):
+    reader = skipping(store, maxOffsetsPerTrigger=1, eventTimeOrder="_timestamp")
+    at, first = readers.advance(reader, lagging)
+    erase(store, 7)
+    at, second = readers.advance(reader, at)
+    store.delete_rows("t", "id = 1")
+    push(store, 11)
+    assert values(first + second) + remaining(reader, at) == [5, 9, 11]
+
+
+def test_backlog_repeats_nothing_after_an_erasure_and_another_correction(store, lagging):
+    reader = skipping(store, maxOffsetsPerTrigger=2, eventTimeOrder="_timestamp")
+    at, first = readers.advance(reader, lagging)
+    erase(store, 1)
+    push(store, 11)
+    store.delete_rows("t", "id = 2")
+    assert values(first) + remaining(reader, at) == [5, 7, 9, 11]

@@ -179,8 +179,6 @@ def erased_during_read(case):
 )
 def read_of_erased_topic(case):
     finishes_replaced_topic = "omits" in allowed(case.call.guarantee, Kind.REPLACE, True)
-    if finishes_replaced_topic and case.has_passed(*SWAPS) and case.has_passed(Kind.REDACT):
-        return True
     return (case.call.view is View.PAST or finishes_replaced_topic) and case.may_lack_replaced_topic()
 
 
@@ -190,7 +188,8 @@ def redacted_after_swap(case):
     if redaction is None or not case.history.between(0, redaction.ended, SWAPS):
         return False
     later = case.history.between(redaction.ended, case.call.ended)
-    return case.call.view is View.PAST or any(write.restores for write in later)
+    finishes_replaced_topic = "omits" in allowed(case.call.guarantee, Kind.REPLACE, True)
+    return case.call.view is View.PAST or finishes_replaced_topic or any(write.restores for write in later)
 
 
 @excuse("Undoing a new column stops a Spark stream", Read, {"schema_mismatch"})

@@ -144,9 +144,3 @@ def test_readers_keep_the_rules_through_several_changes(sites, shape, is_marked,
 def test_consumers_keep_the_rules_through_a_recovery(sites, reader, steps):
     site = sites("directory", shape=RAW, partitions=2)
     check(run_script(site, [READERS[reader](0, False)], f"{DAYS} read {steps} {DAYS} read read read delete_day read"))
-
-
-def test_lagging_stream_keeps_the_rules_through_a_correction_and_a_redaction(sites):
-    site = sites("directory", shape=TYPED, partitions=2, is_marked=True)
-    steps = "0 push_atomically 1 push_many 0 read push_many 1 load_day 0 redact read"
-    check(run_script(site, [READERS["SparkSkippingStream"](0, False)], steps))

@@ -119,20 +119,6 @@ def table_redacted_at(row: TopicRow) -> int:
     return max(last_redacted(row), int(row.config.get("predecessor_redacted_at", 0)))
 
 
-def redacted_ends(old_topic: TopicRow, successor: TopicRow) -> dict[int, int] | None:
-    """By partition, the offset after the last record of `successor` that was redacted since it replaced `old_topic`.
-
-    The offsets may be too high. None means that any record may have been redacted.
-    """
-    since = table_redacted_at(old_topic)
-    if table_redacted_at(successor) <= since:
-        return {}
-    ends = successor.config.get("redacted", {}).get("ends")
-    if ends is None or successor.config.get("predecessor_redacted_at", 0) > since:
-        return None
-    return {int(partition): end for partition, end in ends.items()}
-
-
 def inherit_redaction_time(old_topic: TopicRow, new_topic: TopicRow) -> TopicRow:
     """Gives a new topic the redaction time of the one it replaces, so that copies of the table still notice it."""
     redacted_at = table_redacted_at(old_topic)

@@ -27,7 +27,6 @@ def with_redaction(
     row: TopicRow,
     now: int,
     erased_times: Iterable[ErasedTimes],
-    ends: Mapping[str, int],
     keys_end: Mapping[str, int],
     effects: Sequence[Mapping[str, Any]],
     *,
@@ -35,15 +34,11 @@ def with_redaction(
 ) -> TopicRow:
     """Returns the topic's row with an entry for this redaction.
 
-    `ends` has, by partition, the offset after the last match. `keys_end` has that after the last record that loses its
-    key but keeps values.
+    `keys_end` has, by partition, the offset after the last record that loses its key but keeps values.
     """
     now = max(now, last_redacted(row) + 1)  # streams rely on the order, even if the clock steps back
     entry = {"at": now, "finished": finished, "times": with_erased_times(row, erased_times, now if finished else None)}
-    previous = row.config.get(REDACTED, {"ends": {}})
-    if "ends" in previous:  # older releases do not store them
-        entry["ends"] = dict(sorted([*previous["ends"].items(), *ends.items()]))
-    if key_end_offsets := [*previous.get("keys_end", {}).items(), *keys_end.items()]:
+    if key_end_offsets := [*row.config.get(REDACTED, {}).get("keys_end", {}).items(), *keys_end.items()]:
         entry["keys_end"] = dict(sorted(key_end_offsets))  # the highest of each partition
     if effects and not finished:
         entry["effects"] = effects

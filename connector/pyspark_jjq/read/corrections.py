@@ -3,8 +3,8 @@
 The table's versions say where that is. A revert brings back a topic with its offsets, so a position also has a version.
 
 The stream makes its topics keep their offsets. If a replaced topic is gone, it reads that topic's stretch from a successor.
-Its position then has the successor's ID and offsets, but still the version of that stretch. A replaced topic also counts as
-gone if it has unread values that were redacted in its successor.
+Its position then has the successor's ID and offsets, but still the version of that stretch. It also prefers a successor
+that has been redacted, if it can find its exact position there.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import NamedTuple
 import pyarrow as pa
 
 from jjq import InvalidArgument, SchemaMismatch, Topic, TopicDeleted, Version
-from jjq.integration import ANY_VERSION, UNKNOWN_REPLACEMENT, can_represent_fields, redacted_ends, resume_at
+from jjq.integration import ANY_VERSION, UNKNOWN_REPLACEMENT, can_represent_fields, resume_at
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read import ranges
 from pyspark_jjq.read.added_rows import first_added_offsets
@@ -26,6 +26,7 @@ from pyspark_jjq.read.offsets import StreamOffsets, StreamPosition, TopicPositio
 from pyspark_jjq.read.stable_offsets import (
     find_retained_topic,
     first_retained_successor,
+    lacks_redaction,
     translate_offsets,
     translate_positions,
 )
@@ -147,15 +148,6 @@ def _has_no_new_rows(topic: Topic, old_id: str) -> bool:
     return steps is not None and steps <= continuation.without_rows
 
 
-def _start_in(offsets: Sequence[StreamOffsets], name: str, topic_id: str) -> TopicPositions | None:
-    """Return where a stream at one position, or with a planned micro-batch, starts to read a topic, if that is known."""
-    entries = offsets[0].topics.get(name), offsets[-1].since.get(name)
-    partitions = {
-        p: start for entry in entries if entry and entry.id == topic_id for p, start in entry.partitions.items()
-    }
-    return TopicPositions(topic_id, partitions) if partitions else None
-
-
 class SkippedCorrections:
     """Leads a stream from replaced topics to their successors. Without skipChangeCommits, it changes nothing."""
 
@@ -212,16 +204,12 @@ class SkippedCorrections:
             (name, positions.id) for topics in end_topics for name, positions in topics.items() if not positions.is_gone
         }
         for name, old_id in sorted(names_and_ids):
-            old_topic = None
-            with contextlib.suppress(TopicDeleted):
-                old_topic = open_store(path).topic_by_id(old_id)
-            if old_topic is not None and old_topic.name == name:
+            if find_retained_topic(path, old_id) is not None:
                 continue
             topic = find_topic(open_store(path), name)
-            start = None if is_target else _start_in(offsets, name, old_id)
-            if not topic or (old_topic and not self._has_redacted_values(old_topic, topic, start)):
+            if not topic:
                 continue
-            if len(moved_offsets) > 1:
+            if len(offsets) > 1 or offsets[0].backlog:  # a backlog's next end must be in the same topic as its start
                 topic = first_retained_successor(path, topic, old_id)
             if not topic.row.keeps_offsets_of(old_id):
                 continue
@@ -231,20 +219,12 @@ class SkippedCorrections:
                     self._report_possible_repeats(name, old_id)
         return moved_offsets
 
-    def _has_redacted_values(self, topic: Topic, successor: Topic, start: TopicPositions | None) -> bool:
-        """Return whether a replaced topic may have values, from `start` on, that were redacted in a successor."""
-        ends = redacted_ends(topic.row, successor.row)
-        if not ends or start is None:
-            return ends != {}
-        next_start, _ = self._translate_start(start, successor)
-        return any(position.offset < ends.get(p, 0) for p, position in next_start.partitions.items())
-
     def _report_possible_repeats(self, name: str, topic_id: str) -> None:
         """Report that the stream has lost its exact position, and may read records twice."""
         self._policy.report_loss(
             f"topic {name!r} was corrected, and {_OPTION} can no longer tell this query's unread records from others, "
-            "because replaced topics or versions are no longer kept, or have redacted values. A query that continues skips "
-            f"no record, but may get some again, and gets the corrections' new rows; to avoid that, {START_OVER}",
+            "because replaced topics or versions are no longer kept. A query that continues skips no record, but may get "
+            f"some again, and gets the corrections' new rows; to avoid that, {START_OVER}",
             topic=name,
             id=topic_id,
             continuing="repeats",
@@ -375,7 +355,7 @@ class SkippedCorrections:
             end = self._select_partitions(name, end)
             if stretch_start.id == end.id and not _is_before(stretch_start, end):
                 continue
-            source = self._find_topic_with_records(goal_topic, ids, stretch_start, i, first_index=max(i, source_index))
+            source = self._find_topic_with_records(goal_topic, ids, max(i, source_index), stretch_start, end)
             if source is None:
                 self._policy.report_erased(name, end.id)
                 continue
@@ -400,34 +380,39 @@ class SkippedCorrections:
             # Otherwise, read all stretches up to the end of the successor's own stretch as one.
             source_stretch = route[source_index]
             skipped_to = source_index + 1
-            yield (
-                self._remaining_stretch(
-                    name, stretch_start, ids[i], topic, source_stretch.end, source_stretch.start.version
-                ),
-                topic,
+            rest = self._remaining_stretch(
+                name, stretch_start, ids[i], topic, source_stretch.end, source_stretch.start.version
             )
+            if rest.end is None or _is_before(rest.start, rest.end):
+                yield rest, topic
 
     def _find_topic_with_records(
-        self, table: Topic, ids: Sequence[str], start: TopicPositions, stretch_index: int, first_index: int
+        self, table: Topic, ids: Sequence[str], first_index: int, start: TopicPositions, end: TopicPositions
     ) -> tuple[int, Topic] | None:
-        """Find a retained topic that has the records of topic `ids[stretch_index]`. Return its index and handle.
+        """Find a retained topic that has the records of the stretch from `start` to `end`. Return its index and handle.
 
-        That is the topic at `first_index`, unless it is gone or has redacted values from `start` on. Otherwise it is the
-        newest one.
+        That is the topic at `first_index`, unless it is gone, or the newest one has been redacted and has the exact
+        stretch.
         """
 
-        def retained(indexes: Iterable[int]) -> tuple[int, Topic] | None:
+        def first_retained(indexes: Iterable[int]) -> tuple[int, Topic] | None:
             for i in indexes:
                 with contextlib.suppress(TopicDeleted):
-                    if (topic := table.pinned(ids[i])).row.keeps_offsets_of(ids[stretch_index]):
+                    if (topic := table.pinned(ids[i])).row.keeps_offsets_of(end.id):
                         return i, topic
             return None
 
-        first = retained([first_index])
-        newest = retained(range(len(ids) - 1, first_index, -1))
-        if first and newest and self._has_redacted_values(first[1], newest[1], start):
-            return newest
-        return first or newest
+        first = first_retained([first_index])
+        if first and not lacks_redaction(first[1], table):
+            return first
+        newest = first_retained(range(len(ids) - 1, first_index, -1))
+        if not (first and newest):
+            return first or newest
+        _, successor = newest
+        _, is_start_exact = translate_positions(start, successor)
+        _, is_end_exact = translate_positions(end, successor)
+        is_exact = is_start_exact and (is_end_exact or _has_no_new_rows(successor, end.id))
+        return newest if is_exact and lacks_redaction(first[1], successor) else first
 
     def _translate_start(self, start: TopicPositions, topic: Topic) -> tuple[TopicPositions, bool]:
         """Translate start positions to a successor's offsets, and also return whether the translation is exact.

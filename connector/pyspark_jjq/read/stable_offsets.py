@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from jjq import Topic, TopicDeleted
-from jjq.integration import check_end_offsets, check_range, redacted_ends, resume_at, translate
+from jjq.integration import check_end_offsets, check_range, resume_at, table_redacted_at, translate
 from pyspark_jjq.options.boundaries import Boundary, Edge, OffsetsByTopic
 from pyspark_jjq.read.offsets import StreamOffsets, TopicPositions
 from pyspark_jjq.stores import TopicView, pinned_topic
@@ -20,18 +20,22 @@ def find_retained_topic(path: str, topic_id: str) -> Topic | None:
         return None
 
 
+def lacks_redaction(replaced_topic: Topic, later_topic: Topic) -> bool:
+    """Return whether the table was redacted after a topic had been replaced, which leaves that topic's values."""
+    return table_redacted_at(replaced_topic.row) < table_redacted_at(later_topic.row)
+
+
 def first_retained_successor(path: str, current_topic: Topic, old_id: str) -> Topic:
     """Return the oldest retained successor of topic `old_id` that keeps its offsets, or else the current topic.
 
-    The oldest is chosen because later successors may use offsets that the next micro-batch needs. One that lacks a
-    redaction is left out.
+    The oldest is chosen because later successors may use offsets that the next micro-batch needs.
     """
     earlier_ids = list(current_topic.row.earlier_ids)
     if old_id in earlier_ids:
         earlier_ids = earlier_ids[earlier_ids.index(old_id) + 1 :]
     for topic_id in earlier_ids:
         topic = find_retained_topic(path, topic_id)
-        if topic and topic.row.keeps_offsets_of(old_id) and redacted_ends(topic.row, current_topic.row) == {}:
+        if topic and topic.row.keeps_offsets_of(old_id):
             return topic
     return current_topic
 

@@ -72,7 +72,6 @@ class Redaction:
         topic.refresh()  # after the offsets, so that the schema covers their records
         self._selection = RedactionSelection(topic, where, columns)
         self._erased_times: list[ErasedTimes] = []
-        self._ends: dict[str, int] = {}
         self._keys_end: dict[str, int] = {}
         self._replaced_segments: set[str] = set()  # segment IDs
         self._effects = redaction_state.unreported_effects(topic.row)
@@ -165,7 +164,6 @@ class Redaction:
     def _rewrite_all(self, match_ranges: Sequence[OffsetRange]) -> Iterator[RedactionStep]:
         """Rewrites each segment that overlaps `match_ranges`, and yields a step of progress after each."""
         if match_ranges:
-            self._ends = {str(partition): end for partition, _, end in match_ranges}
             if columns := self._selection.time_columns():
                 self._erased_times = [ErasedTimes(None, columns, match_ranges)]
             self._save_state(finished=False)
@@ -267,7 +265,7 @@ class Redaction:
                 self._topic.refresh()
                 check_topic(self._topic)
                 row = close_early(self._context, lock, self._topic.row)
-                state = self._erased_times, self._ends, self._keys_end, self._effects
+                state = self._erased_times, self._keys_end, self._effects
                 lock.save(redaction_state.with_redaction(row, self._context.now_us(), *state, finished=finished))
 
         self._context.catalog.retry(attempt)

@@ -129,6 +129,7 @@ def show(cli: Invocation, subscriber: str) -> None:
 
 @group.command(
     help=f"Move the cursor of a subscriber that is not being polled.\n\nSTART is {arguments.POSITION_HELP}",
+    compared_in="Undo or start again",
     examples=["jjq subscriber seek billing earliest", "jjq subscriber seek billing -100"],
 )
 @_subscriber

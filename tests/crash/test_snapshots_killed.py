@@ -19,6 +19,11 @@ def table(path):
         return store.topic("t").table(metadata=["_offset"]).to_pylist()
 
 
+def snapshot_names(path):
+    with jjq.open(path, maintenance=False) as store:
+        return [file.name for file in snapshot_paths(store)]
+
+
 @pytest.mark.usefixtures("eager_snapshots")
 @pytest.mark.parametrize("history", [None, "1 ms"])
 def test_the_table_survives_and_nothing_is_left_behind(tmp_path, history):
@@ -38,6 +43,7 @@ def test_the_table_survives_and_nothing_is_left_behind(tmp_path, history):
                 maintain(store)
 
         died = dies(work, number, 0.5)
+        assert died or snapshot_names(path) != snapshot_names(tmp_path / "store")
         rebuilt = copy_store(path, tmp_path / f"{number}-rebuilt")
         for file in rebuilt.glob("catalog*.db*"):
             file.unlink()
@@ -51,5 +57,5 @@ def test_the_table_survives_and_nothing_is_left_behind(tmp_path, history):
             assert table(each) == expected, number
         assert not history or files_with(path, b"SECRET") == [], number
         if not died:
-            assert number > 10
+            assert number > (7 if history else 19)  # with a history, the segment is dropped instead of sealed
             return

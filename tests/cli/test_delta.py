@@ -107,7 +107,8 @@ def test_follower_outlasts_a_broker_restart_and_stops_on_sigterm(cli):
         assert_equal(store, cli.directory / "lake")
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("in_bucket", [False, True])
 def test_killed_and_competing_followers_write_each_row_once(cli, request, in_bucket):

@@ -29,7 +29,7 @@ def test_appends_and_disjoint_overwrites_do_not_conflict(store):
     assert table(topic) == [(base + n, n) for base in (0, 10) for n in range(1, 5)]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_an_overlap_is_found_behind_many_other_overwrites(store):
     create(store)
     commits = load(store, 1, (100, 1)), load(store, 99, (99, 99))

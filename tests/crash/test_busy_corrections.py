@@ -17,7 +17,7 @@ from tests.support.ports import free_port
 from tests.support.stores import assert_intact
 from tests.support.versions import rebuild
 
-pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 # The steps of a handover, with whether the swap has been committed by then.
 STEPS = {"complete": False, "commit": False, "report": True}
@@ -74,6 +74,7 @@ def errors(ledgers):
     return {ledger.kind: ledger.errors[:2] for ledger in ledgers if ledger.errors}
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kinds", [Consumers.KINDS, Consumers.UNKNOWN, ()], ids=["consumers", "marked", "renumbered"])
 @pytest.mark.parametrize("backend", ["directory", "shared"])
 def test_every_ledger_agrees_with_the_table(request, tmp_path, monkeypatch, backend, kinds):

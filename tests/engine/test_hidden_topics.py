@@ -152,7 +152,7 @@ def test_http_clients_follow_the_name(tmp_path):
         assert [values(each) for each in store.topics()] == [[b"again"], [b"new", b"pushed", b"renamed"]]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_kafka_clients_see_a_new_topic_after_a_swap_or_revert(tmp_path):
     with kafka_serving(tmp_path) as broker:
         store, wire, epochs = broker.store, broker.wire(), []

@@ -217,7 +217,6 @@ sys.exit(jjq.cli.main(["maintain", "--follow", "--store", sys.argv[1]]))
 """
 
 
-@pytest.mark.exhaustive
 def test_services_keep_tables_intact_beside_a_producer_and_after_a_kill(shared):
     store, rng, expected = shared.open(), random.Random(1), {}
     settings = {"schema": {"id": int, "step": int}, "key": "id", "partitions": 2, "segment_rows": 10}

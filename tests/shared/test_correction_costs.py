@@ -9,7 +9,7 @@ import jjq
 from tests.support.costs import WIDTHS, counting
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.parametrize("key", ["id", None])
 def test_a_delete_and_its_undoing_cost_the_same_at_any_width(shared, key):
     store, found = shared.open(), []

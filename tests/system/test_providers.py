@@ -298,7 +298,7 @@ def test_azure_sas_token_is_sent_as_the_query_and_never_shown(monkeypatch, mark)
     assert "hunter2" not in str(raised.value)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_azure_overwrite_that_fails_at_any_request_keeps_a_whole_object(azurite):
     bucket = azurite.new_bucket()
     with clouds.Relay(azurite.port) as relay:

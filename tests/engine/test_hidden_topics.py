@@ -279,3 +279,18 @@ def test_a_broker_releases_topics_that_another_process_has_overwritten(location,
         # Handles, readers and partition logs all refer to their topic's metadata.
         held = {found._topic_id for found in gc.get_objects() if type(found) is TopicMetadata}
         assert (ids[-1] in held, len(deleted) >= 8, held & deleted) == (True, True, set())
+
+
+@pytest.mark.parametrize("is_aborted", [False, True])
+def test_drafts_that_draw_the_same_id_do_not_disturb_each_other(store, monkeypatch, is_aborted):
+    store.create_topic("t", schema={"id": int}).push_many([{"id": n} for n in range(3)])
+    store.delete_rows("t", "id = 0")
+    first = store.draft_topic("t", mode="correct")
+    if is_aborted:
+        store.delete_topic(first.name)
+    ids, successor_id = [first.id], swap.successor_id
+    monkeypatch.setattr(swap, "successor_id", lambda old: ids.pop() if ids else successor_id(old))
+    assert store.delete_rows("t", "id = 1") == 1
+    maintain(store)
+    assert (ids, store.topic("t").read().read_all().to_pylist()) == ([], [{"id": 2}])
+    assert_intact(store)

@@ -208,9 +208,13 @@ class Catalog:
 
     @transaction
     def add_topic(self, topic: TopicRow, boot_id: str, prefix_max_ts: int) -> bool:
-        """Adds a topic with its partitions. Returns False, without changes, if the name is taken."""
+        """Adds a topic with its partitions. Returns False, without changes, if the name or ID is taken."""
         with self.driver.write(durable=True) as tx:
-            if tx.row("topic_by_name", name=topic.name) or is_view(tx, topic.name):
+            if (
+                tx.row("topic_by_name", name=topic.name)
+                or is_view(tx, topic.name)
+                or tx.row("topic_by_id", id=topic.id)
+            ):
                 return False
             insert_topic(tx, topic, {topic.schema_version: topic.schema})
             self._add_partitions(tx, topic, range(topic.partitions), boot_id, prefix_max_ts)

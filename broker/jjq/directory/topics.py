@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import logging
+import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -51,6 +52,8 @@ class DirectoryTopics:
 
     def create(self, row: TopicRow) -> bool:
         """Creates a topic. The files come first, so that a topic in the catalog always has them."""
+        if os.path.exists(self._topics_dir / row.id) or self._catalog.is_garbage(layout.topic_key(row.id)):
+            return False
         try:
             _add_partitions(self._root, self._catalog, row.id, range(row.partitions))
             with files.translate_errors("create", self._topics_dir / row.id):
@@ -59,7 +62,8 @@ class DirectoryTopics:
         except BaseException:
             self._remove_unused(row.id)
             raise
-        if not (was_added := self._catalog.add_topic(row, self._boot_id, NO_TS)):
+        was_added = self._catalog.add_topic(row, self._boot_id, NO_TS)
+        if not was_added and self._catalog.topic_by_id(row.id) is None:  # otherwise the files are another topic's
             self._remove_unused(row.id)
         return was_added
 

@@ -82,9 +82,12 @@ def create(
     defaults: TopicConfig | None = None,
     stored_state: Mapping[str, Any] | None = None,
     schema_version: int = 1,
-    topic_id: str | None = None,
+    new_id: Callable[[], str] | None = None,
 ) -> TopicRow:
-    """See `Store.create_topic`. `stored_state` has further entries to keep beside the settings."""
+    """See `Store.create_topic`. `stored_state` has further entries to keep beside the settings.
+
+    `new_id` is called again if it gives an ID that is taken.
+    """
     if name.endswith(EPHEMERAL):
         settings = {"ephemeral": True, **settings}
     defaults = defaults or TopicConfig(compression=DEFAULT_COMPRESSION)
@@ -97,9 +100,8 @@ def create(
     existing_row = context.catalog.topic(name)
     while existing_row is None:
         entries = {**config.to_dict(), **(stored_state or {})}
-        row = TopicRow(
-            topic_id or uuid.uuid4().hex, name, partitions or 1, entries, schema_version, context.now_us(), schema
-        )
+        topic_id = new_id() if new_id else uuid.uuid4().hex
+        row = TopicRow(topic_id, name, partitions or 1, entries, schema_version, context.now_us(), schema)
         if not (is_hidden(name) or config.ephemeral):
             row = renames.with_earlier_use(row, renames.earlier_use(context.catalog.driver, name))
         if context.storage.topics.create(row):

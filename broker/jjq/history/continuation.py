@@ -232,7 +232,10 @@ class Continuation(NamedTuple):
 
 
 def successor_id(predecessor: Continuation | None) -> str:
-    """An ID for the draft of a correction, given the continuation of the topic that it corrects."""
+    """An ID for the draft of a correction, given the continuation of the topic that it corrects.
+
+    Drafts of one topic differ in only 16 random bits, so the ID may be taken.
+    """
     random_hex = uuid.uuid4().hex
     if predecessor and predecessor.earlier and predecessor.last_id:
         return _tagged_id(random_hex, predecessor.last_id[_TAG], _series_number(predecessor.last_id) + 1)

@@ -107,7 +107,7 @@ class TopicAdmin(Protocol):
     """Changes to topics. Each is durable when its call or block ends."""
 
     def create(self, row: TopicRow) -> bool:
-        """Creates a topic. Returns False, without changes, if the name is taken."""
+        """Creates a topic. Returns False, without changes, if the name or ID is taken."""
 
     def lock(self, topic_id: str, *, deleting: bool = False) -> AbstractContextManager[TopicLock]:
         """Waits for running writes, and wakes the topic's readers afterwards. Run the block under `Catalog.retry`."""

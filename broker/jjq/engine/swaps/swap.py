@@ -10,6 +10,7 @@ import contextlib
 import functools
 import logging
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import pyarrow as pa
@@ -134,7 +135,7 @@ def draft(
         defaults=defaults,
         stored_state=stored_state,
         schema_version=version,
-        topic_id=successor_id(old_topic.swap.continuation) if old_topic and mode == CORRECT else None,
+        new_id=partial(successor_id, old_topic.swap.continuation) if old_topic and mode == CORRECT else None,
     )
     if old_topic and version > 1:
         context.catalog.driver.run(

@@ -185,7 +185,6 @@ def test_clients_leave_a_broker_that_has_lost_the_database(cluster, client, topi
         assert values(topic) == [b"a", b"b"]
 
 
-@pytest.mark.exhaustive
 def test_clients_leave_a_broker_that_is_silent(cluster, client, topic):
     topic.push(b"a")
     cluster.nodes[0].process.send_signal(signal.SIGSTOP)

@@ -50,7 +50,6 @@ def test_each_file_is_detected_separately(run, store, capfd):
     assert "ingest: 3 rows" in capfd.readouterr().out
 
 
-@pytest.mark.exhaustive
 def test_ambiguous_values_are_read_alike_in_all_files_and_runs(run, store, tmp_path):
     flags = ["--schema", "day DATE, price DOUBLE", "--files-per-batch", "1"]
     assert run({"1.csv": b"day;price\n03/04/2024;1.250\n", "2.csv": b"day;price\n25/04/2024;0,5\n"}, *flags) == 0
@@ -59,7 +58,6 @@ def test_ambiguous_values_are_read_alike_in_all_files_and_runs(run, store, tmp_p
     assert rows(store) == [(dt.date(2024, 4, 3), 1250), (dt.date(2024, 4, 25), 0.5), (dt.date(2024, 6, 5), 2500)]
 
 
-@pytest.mark.exhaustive
 def test_checkpoint_of_sparks_reader_continues_and_an_unclosed_quote_fails(run, store, capfd):
     flags = ["--schema", "n INT, s STRING", "--separator", "||"]
     assert run({"1.csv": b"n||s\n1||a\n"}, *flags, "--reader", "spark") == 0
@@ -70,7 +68,6 @@ def test_checkpoint_of_sparks_reader_continues_and_an_unclosed_quote_fails(run, 
     assert rows(store) == [(1, "a"), (3, "c")]
 
 
-@pytest.mark.exhaustive
 def test_parquet_from_pandas_in_a_directory_with_brackets(run, store):
     content = pa.BufferOutputStream()
     parquet.write_table(pa.table({"at": pa.array([0], pa.timestamp("ns", "UTC")), "__index_level_0__": [3]}), content)

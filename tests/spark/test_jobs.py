@@ -118,7 +118,6 @@ def test_help_shows_the_docstring_with_a_valid_example(job: ModuleType) -> None:
 # --- ingest -----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.exhaustive
 def test_only_new_files_are_read_by_the_next_run(spark: SparkSession, store: jjq.Store, tmp_path: Path) -> None:
     files = tmp_path / "files"
     files.mkdir()
@@ -134,7 +133,6 @@ def test_only_new_files_are_read_by_the_next_run(spark: SparkSession, store: jjq
     assert read(store, "t").to_pylist() == [{"at": TEN, "n": 1}, {"at": None, "n": 2}, {"at": None, "n": 3}]
 
 
-@pytest.mark.exhaustive
 def test_mismatched_file_stops_ingest_without_writing(
     spark: SparkSession, store: jjq.Store, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -155,7 +153,6 @@ def test_mismatched_file_stops_ingest_without_writing(
     assert topic.offsets()[0].end == 0
 
 
-@pytest.mark.exhaustive
 def test_ingest_does_not_check_loaded_files_against_a_changed_schema(
     spark: SparkSession, store: jjq.Store, tmp_path: Path
 ) -> None:
@@ -177,7 +174,6 @@ def test_ingest_does_not_check_loaded_files_against_a_changed_schema(
     assert "lacks o; the columns of --schema are n, o;" in refused(ingest.main, other, spark)
 
 
-@pytest.mark.exhaustive
 def test_ingest_rejects_missing_input_and_columns(spark: SparkSession, store: jjq.Store, tmp_path: Path) -> None:
     files = tmp_path / "files"
     words = ["--store", str(store.path), "--files", str(files), "--checkpoint", str(tmp_path / "c"), "--output", "t"]
@@ -195,7 +191,6 @@ def test_ingest_rejects_missing_input_and_columns(spark: SparkSession, store: jj
 # --- route ------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.exhaustive
 def test_repeated_micro_batch_adds_nothing_to_any_topic(spark: SparkSession, data: Path) -> None:
     checkpoint = data / "checkpoints" / "route"
     before = {topic: read(data / "jjq", topic, metadata=["_offset"]) for topic in ("late", "cancelled", "punctual")}
@@ -210,7 +205,6 @@ def test_repeated_micro_batch_adds_nothing_to_any_topic(spark: SparkSession, dat
 
 
 @pytest.mark.parametrize("key", [None, "item"])
-@pytest.mark.exhaustive
 def test_dimension_topic_supplies_the_newest_record_of_each_key(
     spark: SparkSession, store: jjq.Store, tmp_path: Path, key: str | None
 ) -> None:
@@ -231,7 +225,6 @@ def test_dimension_topic_supplies_the_newest_record_of_each_key(
     assert "none" not in {topic.name for topic in store.topics()}
 
 
-@pytest.mark.exhaustive
 def test_a_running_route_sees_changes_of_its_dimension_topic(
     spark: SparkSession, store: jjq.Store, tmp_path: Path
 ) -> None:
@@ -250,7 +243,6 @@ def test_a_running_route_sees_changes_of_its_dimension_topic(
     assert read(store, "all")["value"].to_pylist() == [b'{"item":"a","price":10}', b'{"item":"a","price":11}']
 
 
-@pytest.mark.exhaustive
 def test_route_rejects_bad_flags(
     spark: SparkSession, store: jjq.Store, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -280,7 +272,6 @@ def test_route_rejects_bad_flags(
 # --- sessionize -------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.exhaustive
 def test_record_without_a_key_only_advances_the_watermark(
     spark: SparkSession, store: jjq.Store, tmp_path: Path
 ) -> None:
@@ -298,7 +289,6 @@ def test_record_without_a_key_only_advances_the_watermark(
 # --- archive ----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.exhaustive
 def test_each_run_archives_new_records_with_keys_and_headers(
     spark: SparkSession, store: jjq.Store, tmp_path: Path
 ) -> None:
@@ -321,7 +311,6 @@ def test_each_run_archives_new_records_with_keys_and_headers(
 # --- replay -----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.exhaustive
 def test_named_replay_copies_records_with_their_metadata_once(spark: SparkSession, store: jjq.Store) -> None:
     topic = store.create_topic("t", partitions=2, timestamps="producer")
     for hour in range(6):
@@ -336,7 +325,6 @@ def test_named_replay_copies_records_with_their_metadata_once(spark: SparkSessio
     assert read(store, "again", metadata=names).to_pylist() == wanted
 
 
-@pytest.mark.exhaustive
 def test_replay_of_part_of_a_table_deletes_the_rows_that_leave_it(spark: SparkSession, store: jjq.Store) -> None:
     users = store.create_topic("users", schema={"id": int, "home.land": str}, key="id", partitions=2)
     users.push_many([{"id": number, "home.land": "DE" if number < 4 else "US"} for number in (1, 2, 3, 4)])
@@ -350,7 +338,6 @@ def test_replay_of_part_of_a_table_deletes_the_rows_that_leave_it(spark: SparkSe
     assert set(copy.read().read_all()["home.land"].to_pylist()) == {"DE", "its own", None}
 
 
-@pytest.mark.exhaustive
 def test_replay_of_part_of_a_compacted_topic_keeps_its_tombstones(spark: SparkSession, store: jjq.Store) -> None:
     topic = store.create_topic("t", cleanup_policy="compact")
     for key, value in [("a", b"DE"), ("b", b"DE"), ("c", b"DE"), ("d", b"US"), ("b", None), ("c", b"FR")]:
@@ -359,7 +346,6 @@ def test_replay_of_part_of_a_compacted_topic_keeps_its_tombstones(spark: SparkSe
     assert read(store, "copy", latest_by_key=True, metadata=["_key"])["_key"].to_pylist() == [b"a"]
 
 
-@pytest.mark.exhaustive
 def test_replay_includes_the_rows_from_before_the_history(spark: SparkSession, store: jjq.Store) -> None:
     users = store.create_topic("users", schema={"id": int, "land": str}, key="id", history="1 day")
     users.push_many([{"id": number, "land": "DE" if number < 3 else "US"} for number in (1, 2, 3)])
@@ -386,7 +372,6 @@ def test_replay_rejects_bad_flags_without_creating_a_topic(spark: SparkSession, 
 
 
 @pytest.mark.parametrize("direction", ["from-kafka", "to-kafka"])
-@pytest.mark.exhaustive
 def test_mirror_names_the_missing_kafka_package(
     direction: str, spark: SparkSession, store: jjq.Store, tmp_path: Path
 ) -> None:
@@ -441,7 +426,6 @@ def test_mirror_creates_its_topic_with_producer_timestamps(store: jjq.Store) -> 
 # --- running ----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.exhaustive
 def test_follow_processes_new_records_until_stopped(spark: SparkSession, store: jjq.Store, tmp_path: Path) -> None:
     topic = store.create_topic("t", schema=pa.schema([("n", pa.int32())]))
     store.create_topic("all")

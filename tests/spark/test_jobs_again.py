@@ -44,7 +44,6 @@ def archived(spark: SparkSession, output: Path) -> list[int]:
 # --- checkpoints ------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.exhaustive
 def test_checkpoint_in_use_is_refused(spark: SparkSession, store: jjq.Store, tmp_path: Path) -> None:
     checkpoint = tmp_path / "made" / "checkpoint"
     words = ["--store", str(store.path), "--topic", "t", "--to", "all=true", "--checkpoint", str(checkpoint)]
@@ -71,7 +70,6 @@ def test_checkpoint_inside_the_store_is_refused_for_any_sink(
     assert not (store.path / "checkpoint").exists()
 
 
-@pytest.mark.exhaustive
 def test_checkpoint_of_another_job_or_store_is_refused(spark: SparkSession, store: jjq.Store, tmp_path: Path) -> None:
     common = ["--store", str(store.path), "--topic", "t", "--checkpoint"]
     archive.main([*common, f"file:{tmp_path}/a", "--output", str(tmp_path / "archive")], spark)
@@ -88,7 +86,6 @@ def test_checkpoint_of_another_job_or_store_is_refused(spark: SparkSession, stor
         assert sorted(json.loads(each)["n"] for each in written) == [7, 8]
 
 
-@pytest.mark.exhaustive
 def test_archive_written_with_another_checkpoint_is_refused(
     spark: SparkSession, store: jjq.Store, tmp_path: Path
 ) -> None:
@@ -113,7 +110,6 @@ def test_archive_written_with_another_checkpoint_is_refused(
     assert archived(spark, tmp_path / "second-archive") == list(range(6))
 
 
-@pytest.mark.exhaustive
 def test_archive_refuses_to_replace_a_column_that_differs_only_in_case(spark, store, tmp_path):
     store.alter_topic("t", add_columns={"Date": str}).push({"n": 3, "Date": "Monday"})
     words = ["--store", str(store.path), "--topic", "t", "--output", f"{tmp_path}/a", "--checkpoint", f"{tmp_path}/c"]
@@ -122,7 +118,6 @@ def test_archive_refuses_to_replace_a_column_that_differs_only_in_case(spark, st
     assert spark.read.parquet(f"{tmp_path}/a").where("n = 3").first().Date == "Monday"
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("flag", ["--date", "--output"])
 def test_archive_refuses_a_change_that_would_make_it_unreadable(spark, store, tmp_path, flag):
     words = ["--store", str(store.path), "--topic", "t", "--output", f"{tmp_path}/a", "--checkpoint", f"{tmp_path}/c"]
@@ -135,7 +130,6 @@ def test_archive_refuses_a_change_that_would_make_it_unreadable(spark, store, tm
     assert archived(spark, tmp_path / "a") == archived(spark, tmp_path / "b") == [0, 1, 2, 3]
 
 
-@pytest.mark.exhaustive
 def test_archive_of_a_keyed_topic_names_the_command_for_current_rows(spark, store, tmp_path, capsys, monkeypatch):
     store.create_topic("k", schema={"id": int, "n": int}, key="id").push_many([{"id": 1, "n": 1}, {"id": 1, "n": 2}])
     monkeypatch.chdir(tmp_path)
@@ -166,7 +160,6 @@ def test_archive_warns_once_of_each_redaction_after_its_start(spark, store, tmp_
     assert [warns(), warns()] == [True, False]
 
 
-@pytest.mark.exhaustive
 def test_following_archive_keeps_the_values_of_a_new_column(spark, store, tmp_path, monkeypatch):
     def poll(_):
         commits = archive.last_batch(spark, str(tmp_path / "c" / "commits"))
@@ -183,7 +176,6 @@ def test_following_archive_keeps_the_values_of_a_new_column(spark, store, tmp_pa
     assert [row.page for row in rows] == [None, None, None, "/"]
 
 
-@pytest.mark.exhaustive
 def test_ingest_creates_the_store_in_an_empty_or_missing_directory(spark: SparkSession, tmp_path: Path) -> None:
     for name in ("files", "empty"):
         (tmp_path / name).mkdir()
@@ -196,7 +188,6 @@ def test_ingest_creates_the_store_in_an_empty_or_missing_directory(spark: SparkS
             assert made.topic("t").read().read_all().to_pylist() == [{"n": 1}]
 
 
-@pytest.mark.exhaustive
 def test_lost_records_stop_a_job_unless_it_skips_them(
     spark: SparkSession, store: jjq.Store, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -217,7 +208,6 @@ def test_lost_records_stop_a_job_unless_it_skips_them(
 # --- existing outputs -------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.exhaustive
 def test_ingest_keeps_the_partitions_of_an_existing_topic(
     spark: SparkSession, store: jjq.Store, tmp_path: Path
 ) -> None:
@@ -233,7 +223,6 @@ def test_ingest_keeps_the_partitions_of_an_existing_topic(
     assert found == Counter({1: 1, 3: 1})
 
 
-@pytest.mark.exhaustive
 def test_replay_keeps_the_settings_of_an_existing_topic(spark: SparkSession, store: jjq.Store) -> None:
     store.create_topic("bytes", partitions=3).push_many([b"a", b"b"], keys=[b"1", b"2"])
     store.create_topic("few", partitions=2)  # with broker timestamps
@@ -255,7 +244,6 @@ def test_mirror_keeps_the_settings_of_an_existing_topic(store: jjq.Store, capsys
     assert "Kafka's are not kept" in capsys.readouterr().err
 
 
-@pytest.mark.exhaustive
 def test_record_matching_two_conditions_of_a_topic_is_written_once(
     spark: SparkSession, store: jjq.Store, tmp_path: Path
 ) -> None:

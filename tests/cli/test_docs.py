@@ -31,7 +31,7 @@ def test_every_exit_code_is_documented() -> None:
 
 def test_commands_point_to_the_table_that_compares_them() -> None:
     contexts = [context for context in reference.leaves(reference.ROOT) if context.command.compared_in]
-    assert len(contexts) == 11
+    assert len(contexts) == 12
     for context in contexts:
         heading = context.command.compared_in
         section = GUIDE.read_text(encoding="utf-8").partition(f"\n## {heading}\n")[2].partition("\n## ")[0]

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import json
-import os
 from collections.abc import Mapping, Sequence
+from itertools import takewhile
 from typing import Any, NamedTuple
 
 from jjq.catalog.rows import Driver, Positions, Statements, unpack_positions
@@ -88,7 +88,8 @@ def all_last_batches(reads: Driver) -> list[BatchRecord]:
 
 def last_batches_with_subscribers(reads: Driver, subscribers: Sequence[str]) -> list[BatchRecord]:
     """Return the last batches that may list any of these subscribers, as owned or denied, newest first."""
-    prefix = os.path.commonprefix(subscribers)  # noqa: RUF071 - these are not paths
+    common_letters = takewhile(lambda letters: len(set(letters)) == 1, zip(*subscribers, strict=False))
+    prefix = "".join(letters[0] for letters in common_letters)
     pattern = f'%"subscribers":[%"{prefix}%'
     return [_last_batch_record(row) for row in reads.rows("last_batches_like", pattern=pattern)]
 

@@ -240,30 +240,8 @@ def remaining(reader, at):
     return [value for batch in readers.drain(reader, at)[1] for value in values(batch)]
 
 
-@pytest.mark.parametrize("later", ["nothing", "a correction", "a new row"])
-def test_lagging_stream_does_not_get_redacted_values_from_a_replaced_topic(store, lagging, later, caplog):
-    store.delete_rows("t", "id = 1")
-    redact(store, "id = 7")
-    if later != "nothing":
-        store.overwrite_topic("t", [{"id": 20}] * (later == "a new row"), "id IN (2, 20)")
-    reader = skipping(store)
-    legacy = LegacyStreamReader(reader.options, reader.rows, [store.topic("t")])
-    end = readers.json_round_trip(legacy.latestOffset())
-    assert values(readers.rows(legacy, legacy.partitions(lagging, end))) == [5, None, 9]
-    assert remaining(reader, lagging) == [5, None, 9]
-    assert stream_warnings(caplog) == 0
-
-
-def test_stream_leaves_a_replaced_topic_after_a_redaction(store, lagging):
-    reader = skipping(store, maxOffsetsPerTrigger=1)
-    store.delete_rows("t", "id = 1")
-    at, first = readers.advance(reader, lagging)
-    redact(store, "id = 7")
-    assert values(first) + remaining(reader, at) == [5, None, 9]
-
-
-@pytest.mark.parametrize("change", ["delete on both sides", "revert", "overwrite", "backlog", "available now"])
-def test_stream_that_must_finish_a_replaced_topic_warns_of_a_redaction(store, lagging, change, caplog):
+@pytest.mark.parametrize("change", ["delete", "revert", "overwrite", "backlog", "available now"])
+def test_stream_that_finishes_a_replaced_topic_warns_of_a_redaction(store, lagging, change, caplog):
     reader = skipping(store, maxOffsetsPerTrigger=1, **{"eventTimeOrder": "_timestamp"} if change == "backlog" else {})
     if change == "available now":
         reader.prepareForTriggerAvailableNow()
@@ -271,12 +249,34 @@ def test_stream_that_must_finish_a_replaced_topic_warns_of_a_redaction(store, la
     if change == "overwrite":
         store.overwrite_topic("t", [{"id": 7}])
     else:
-        store.delete_rows("t", "id IN (1, 9)" if change == "delete on both sides" else "id = 1")
+        store.delete_rows("t", "id = 1")
     if change == "revert":
         store.revert_topic("t")
     redact(store, "id = 7")
     assert values(first) + remaining(reader, at) == [5, 7, 9]
     assert stream_warnings(caplog) == 1
+
+
+def test_erasing_replaced_topics_keeps_redacted_values_from_a_lagging_stream(store, lagging, caplog):
+    store.delete_rows("t", "id = 1")
+    redact(store, "id = 7")
+    store.erase_replaced("t")
+    assert remaining(skipping(store), lagging) == [5, None, 9]
+    assert stream_warnings(caplog) == 0
+
+
+def test_redaction_hides_no_overwritten_row_from_a_lagging_stream(store, lagging):
+    store.overwrite_topic("t", [{"id": 7}], "id = 7")
+    redact(store, "id = 1")
+    assert remaining(skipping(store), lagging) == [5, 7, 9]
+
+
+def test_lagging_stream_passes_a_redaction_between_two_corrections(store, lagging):
+    store.overwrite_topic("t", [{"id": 1}, {"id": 2}], "id IN (1, 2)")
+    redact(store, "id = 3")
+    push(store, 11, 13)
+    store.delete_rows("t", "id IN (2, 13)")
+    assert remaining(skipping(store), lagging) == [5, 7, 9, 11, 13]
 
 
 def test_backlog_goes_on_after_an_erasure_and_another_correction(store, lagging):

@@ -3,15 +3,14 @@
 The table's versions say where that is. A revert brings back a topic with its offsets, so a position also has a version.
 
 The stream makes its topics keep their offsets. If a replaced topic is gone, it reads that topic's stretch from a successor.
-Its position then has the successor's ID and offsets, but still the version of that stretch. It also prefers a successor
-that has been redacted, if it can find its exact position there.
+Its position then has the successor's ID and offsets, but still the version of that stretch.
 """
 
 from __future__ import annotations
 
 import contextlib
 import itertools
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -26,7 +25,6 @@ from pyspark_jjq.read.offsets import StreamOffsets, StreamPosition, TopicPositio
 from pyspark_jjq.read.stable_offsets import (
     find_retained_topic,
     first_retained_successor,
-    lacks_redaction,
     translate_offsets,
     translate_positions,
 )
@@ -355,7 +353,7 @@ class SkippedCorrections:
             end = self._select_partitions(name, end)
             if stretch_start.id == end.id and not _is_before(stretch_start, end):
                 continue
-            source = self._find_topic_with_records(goal_topic, ids, max(i, source_index), stretch_start, end)
+            source = self._find_topic_with_records(goal_topic, ids, stretch_index=i, first_index=max(i, source_index))
             if source is None:
                 self._policy.report_erased(name, end.id)
                 continue
@@ -387,32 +385,17 @@ class SkippedCorrections:
                 yield rest, topic
 
     def _find_topic_with_records(
-        self, table: Topic, ids: Sequence[str], first_index: int, start: TopicPositions, end: TopicPositions
+        self, table: Topic, ids: Sequence[str], stretch_index: int, first_index: int
     ) -> tuple[int, Topic] | None:
-        """Find a retained topic that has the records of the stretch from `start` to `end`. Return its index and handle.
+        """Find a retained topic that has the records of topic `ids[stretch_index]`. Return its index and handle.
 
-        That is the topic at `first_index`, unless it is gone, or the newest one has been redacted and has the exact
-        stretch.
+        The topic at `first_index` is tried first, and then the later topics, newest first.
         """
-
-        def first_retained(indexes: Iterable[int]) -> tuple[int, Topic] | None:
-            for i in indexes:
-                with contextlib.suppress(TopicDeleted):
-                    if (topic := table.pinned(ids[i])).row.keeps_offsets_of(end.id):
-                        return i, topic
-            return None
-
-        first = first_retained([first_index])
-        if first and not lacks_redaction(first[1], table):
-            return first
-        newest = first_retained(range(len(ids) - 1, first_index, -1))
-        if not (first and newest):
-            return first or newest
-        _, successor = newest
-        _, is_start_exact = translate_positions(start, successor)
-        _, is_end_exact = translate_positions(end, successor)
-        is_exact = is_start_exact and (is_end_exact or _has_no_new_rows(successor, end.id))
-        return newest if is_exact and lacks_redaction(first[1], successor) else first
+        for i in (first_index, *range(len(ids) - 1, first_index, -1)):
+            with contextlib.suppress(TopicDeleted):
+                if (topic := table.pinned(ids[i])).row.keeps_offsets_of(ids[stretch_index]):
+                    return i, topic
+        return None
 
     def _translate_start(self, start: TopicPositions, topic: Topic) -> tuple[TopicPositions, bool]:
         """Translate start positions to a successor's offsets, and also return whether the translation is exact.

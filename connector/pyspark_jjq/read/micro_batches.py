@@ -19,6 +19,7 @@ from jjq.integration import (
     last_redacted,
     plan_first_batch,
     retry_for_new_bases,
+    table_redacted_at,
 )
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read import layouts, ranges, scans, table_tasks
@@ -31,7 +32,6 @@ from pyspark_jjq.read.new_columns import NewColumns
 from pyspark_jjq.read.offsets import Backlog, StreamOffsets, StreamPosition
 from pyspark_jjq.read.reader import prune_slices
 from pyspark_jjq.read.rows import RowFormat
-from pyspark_jjq.read.stable_offsets import lacks_redaction
 from pyspark_jjq.read.stream_losses import StreamLosses, current_name
 from pyspark_jjq.read.stream_tasks import PlannedRead
 from pyspark_jjq.stores import TopicView, fetch_views_by_name, open_store, pinned_topic, release_readers, view_of
@@ -199,7 +199,7 @@ class MicroBatchPlanner:
         """Warn, once for each topic, that the stream reads values that a redaction has left in a replaced topic."""
         if replaced_topic.id in self._warned_ids:
             return
-        if lacks_redaction(replaced_topic, pinned_topic(self.options.path, current_id)):
+        if table_redacted_at(replaced_topic.row) < table_redacted_at(pinned_topic(self.options.path, current_id).row):
             self._warned_ids.add(replaced_topic.id)
             _log.warning(
                 "topic %r has been redacted, but skipChangeCommits is still reading a topic that it replaced, which has "

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from jjq import Topic, TopicDeleted
-from jjq.integration import check_end_offsets, check_range, resume_at, table_redacted_at, translate
+from jjq.integration import check_end_offsets, check_range, resume_at, translate
 from pyspark_jjq.options.boundaries import Boundary, Edge, OffsetsByTopic
 from pyspark_jjq.read.offsets import StreamOffsets, TopicPositions
 from pyspark_jjq.stores import TopicView, pinned_topic
@@ -18,11 +18,6 @@ def find_retained_topic(path: str, topic_id: str) -> Topic | None:
         return pinned_topic(path, topic_id)
     except TopicDeleted:
         return None
-
-
-def lacks_redaction(replaced_topic: Topic, later_topic: Topic) -> bool:
-    """Return whether the table was redacted after a topic had been replaced, which leaves that topic's values."""
-    return table_redacted_at(replaced_topic.row) < table_redacted_at(later_topic.row)
 
 
 def first_retained_successor(path: str, current_topic: Topic, old_id: str) -> Topic:

@@ -15,6 +15,7 @@ if __name__ == "__main__":
     environment["PYTHONPATH"] = os.pathsep.join(paths)
     report = "import pyspark; print('Spark', pyspark.__version__)"
     subprocess.run([sys.executable, "-c", report], env=environment, check=True)
-    # An older Spark warns about the locked pandas and PyArrow.
-    code = subprocess.call([sys.executable, "-m", "pytest", "--tb=short", "-Wignore", *arguments], env=environment)
+    # An older Spark warns about the locked pandas and PyArrow, and leaves sockets open. Some tests run pytest themselves.
+    environment["PYTEST_ADDOPTS"] = f"{environment.get('PYTEST_ADDOPTS', '')} -Wignore"
+    code = subprocess.call([sys.executable, "-m", "pytest", "--tb=short", *arguments], env=environment)
     sys.exit(0 if code == pytest.ExitCode.NO_TESTS_COLLECTED else code)  # such as a file with only soak tests

@@ -34,6 +34,7 @@ _SECRET_PREFIX = "jjq.secret"  # noqa: S105 - a name
 _SECRET_OPTIONS = ("token", "url", "data")
 _INTERPRETER_SETTING = "jjq.interpreter"  # see host/Interpreter.java
 _CREDENTIAL_VARIABLES = ("JJQ_TOKEN", "JJQ_TLS_CA", "JJQ_CLIENT_CERT", "JJQ_CLIENT_KEY")  # of BROKER_OPTIONS
+_COLUMNAR_UDF_SETTING = "spark.sql.execution.arrow.pythonUDF.columnarInput.enabled"
 _MUTABLE_LOADER = "org.apache.spark.util.MutableURLClassLoader"
 
 _interpreter_lock = threading.RLock()  # each foreachBatch has a thread of its own
@@ -85,6 +86,8 @@ def _start_adapter(spark: SparkSession) -> None:
 
     from pyspark_jjq.source import AdapterSource
 
+    if spark.version.startswith("4.2.0") and spark.conf.get(_COLUMNAR_UDF_SETTING, None) is None:
+        spark.conf.set(_COLUMNAR_UDF_SETTING, "false")  # SPARK-58241: a Python UDF hangs on any columnar scan
     if not _add_jar(spark):
         _register_locally(spark)  # the adapter then takes its Python from the source
         return

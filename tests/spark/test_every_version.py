@@ -144,3 +144,9 @@ def test_a_table_follows_a_widened_topic(spark: SparkSession, t: Topics, table: 
 def test_every_call_of_the_table_class(spark: SparkSession, tmp_path: Path) -> None:
     register_catalog(spark, path=tmp_path / "tables")
     use_every_call(spark)
+
+
+def test_a_python_udf_takes_the_columns_of_a_scan(spark: SparkSession, t: Topics) -> None:
+    write(t, spark.range(3, numPartitions=1))
+    next_id = f.udf(lambda number: number + 1, "long")
+    assert sorted(row[0] for row in t.frame("t").select(next_id("id")).collect()) == [1, 2, 3]

@@ -7,6 +7,7 @@ import signal
 import sys
 import tempfile
 import threading
+from collections.abc import Generator
 from multiprocessing import util
 from pathlib import Path
 
@@ -67,6 +68,17 @@ def _configure_temporary_directory(config: pytest.Config) -> None:
     tempfile.tempdir = str(room / "temporary")
     # Run after multiprocessing's last finalizer (priority -100), which removes its own directory inside this one.
     util.Finalize(None, shutil.rmtree, args=(room,), kwargs={"ignore_errors": True}, exitpriority=-200)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown(item: pytest.Item) -> Generator[None, None, None]:
+    """Free the memory of a test's files once all its fixtures have ended."""
+    directory = getattr(item, "funcargs", {}).get("tmp_path")
+    yield
+    if directory is not None and directory.is_relative_to(MEMORY):
+        shutil.rmtree(directory, ignore_errors=True)
+        # Otherwise pytest gives the path to a later test, while long-lived processes still know the old store by it.
+        directory.mkdir(exist_ok=True)
 
 
 def _keep_garbage_from_forked_children() -> None:

@@ -1,6 +1,7 @@
 """Shared test setup: test order, the markers implied by directories, and Hypothesis settings."""
 
 import gc
+import importlib.util
 import os
 import shutil
 import signal
@@ -27,6 +28,7 @@ TESTS = Path(__file__).parent
 RUN_LAST = ("property", "crash", "spark")
 IMPLIED_MARKERS = {"crash": pytest.mark.crash, "spark": pytest.mark.spark}
 SERVER_FIXTURES = {"postgres", "minio", "azurite"}
+CONNECT_MODULES = ("grpc", "grpc_status", "zstandard")
 
 # Deadlines and limits on generation time are timing assertions, which fail on a busy machine and say nothing about the
 # code.
@@ -123,6 +125,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(marker)
         if SERVER_FIXTURES.intersection(item.fixturenames):
             item.add_marker(pytest.mark.slow)
+        if item.get_closest_marker("connect") and not all(map(importlib.util.find_spec, CONNECT_MODULES)):
+            item.add_marker(pytest.mark.skip(reason="needs Spark Connect: pip install 'pyspark[connect]'"))
 
     def rank(item: pytest.Item) -> int:
         directory = _directory(item)

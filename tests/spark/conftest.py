@@ -1,5 +1,6 @@
 """One Spark session for all tests in this directory. Starting it takes seconds, and a process can have only one."""
 
+import os
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -20,6 +21,14 @@ def spark_home() -> Iterator[Path]:
     """Set the Spark home and JVM options for every Spark that the tests start, including in child programs."""
     with pytest.MonkeyPatch.context() as patch:
         yield tune_spark(patch)
+
+
+@pytest.fixture(autouse=True)
+def _connect_on_loopback(request: pytest.FixtureRequest, spark_home: Path) -> None:
+    """By default, Spark Connect listens on every interface."""
+    if request.node.get_closest_marker("connect"):
+        options = f"{os.environ['SPARK_SUBMIT_OPTS']} -Dspark.connect.grpc.binding.address=127.0.0.1"
+        request.getfixturevalue("monkeypatch").setenv("SPARK_SUBMIT_OPTS", options)
 
 
 @pytest.fixture(scope="package")

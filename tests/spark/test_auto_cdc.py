@@ -47,7 +47,7 @@ def test_both_scd_types_survive_a_second_run_and_a_full_refresh(spark_home, tmp_
     environment = {
         "PYTHONPATH": os.environ.get("PYTHONPATH", ""),
         "PYSPARK_SUBMIT_ARGS": f"--jars {jar} --driver-class-path {jar} --conf spark.sql.catalog.jjq.path={tmp_path}/store "
-        "--conf spark.ui.enabled=false --conf spark.connect.grpc.binding.address=127.0.0.1 pyspark-shell",
+        "--conf spark.ui.enabled=false pyspark-shell",
     }
     with jjq.open(tmp_path / "store") as store:
         topic, events = store.create_topic("events", schema={"id": int, "plan": str, "version": int}), []

@@ -16,7 +16,7 @@ from tests.support.stores import assert_intact
 ROOT = Path(__file__).resolve().parents[2]
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(900), with_connect, with_pipelines]
 COLUMNS = {"carrier": str, "dep_delay": int, "tailnum": str, "dest": str, "time_hour": int}
-LOCAL = "--conf spark.ui.enabled=false --conf spark.connect.grpc.binding.address=127.0.0.1"
+LOCAL = "--conf spark.ui.enabled=false"
 
 
 def test_the_pipeline_runs_twice_and_then_with_a_full_refresh(spark_home: Path, tmp_path: Path) -> None:

@@ -18,11 +18,7 @@ from tests.support.brokers import COMMAND
 from tests.support.stores import assert_intact
 
 PROGRAMS = Path(__file__).parents[1] / "spark" / "programs"
-CONNECT = ("grpc", "grpc_status", "zstandard")
-with_connect = pytest.mark.skipif(
-    any(importlib.util.find_spec(name) is None for name in CONNECT),
-    reason="needs Spark Connect: pip install 'pyspark[connect]'",
-)
+with_connect = pytest.mark.connect
 with_pipelines = pytest.mark.skipif(
     importlib.util.find_spec("yaml") is None, reason="needs Spark's pipelines: pip install 'pyspark[pipelines]'"
 )

@@ -11,6 +11,7 @@ import pytest
 
 PROCESS_BYTES = 4 << 30  # with its Spark, servers and stores
 REASON_CHARACTERS = 1000
+CONNECT_LOCK = Path(__file__).with_name("ports.py")  # any file that nothing else locks
 
 
 @pytest.hookimpl(optionalhook=True, tryfirst=True)
@@ -25,7 +26,10 @@ def pytest_xdist_auto_num_workers() -> int:
 def _in_turn(path: Path) -> Iterator[None]:
     with path.open("rb") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
-        yield
+        try:
+            yield
+        finally:
+            fcntl.flock(file, fcntl.LOCK_UN)  # a forked child may still have the file open
 
 
 @pytest.hookimpl(wrapper=True)
@@ -39,6 +43,13 @@ def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, A
 def pytest_collection_modifyitems() -> Generator[None, Any, Any]:
     """Hypothesis parses every module for constants here. Only the first process needs to, because it saves them."""
     with _in_turn(Path(__file__)):
+        return (yield)
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)  # first, so that the wait does not count towards the test's timeout
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, Any, Any]:
+    """A local Spark Connect session always uses port 15002, so only one can run at a time."""
+    with _in_turn(CONNECT_LOCK) if item.get_closest_marker("connect") else contextlib.nullcontext():
         return (yield)
 
 

@@ -15,7 +15,6 @@ settings = {
     "spark.jars": sys.argv[1],
     "spark.ui.enabled": False,
     "spark.sql.shuffle.partitions": 1,
-    "spark.connect.grpc.binding.address": "127.0.0.1",
 }
 spark = SparkSession.builder.config(map=settings).remote("local[2]").getOrCreate()
 with jjq.open(Path.cwd() / "store", maintenance=False) as store:

@@ -110,6 +110,7 @@ V0_13 = Release((0, 13, 0), "f1ae40c5")
 V0_14 = Release((0, 14, 0), "96e65222")
 V0_15 = Release((0, 15, 0), "e64ac9fc")
 V0_16 = Release((0, 16, 0), "192f9fe4")
+V0_17 = Release((0, 17, 0), "536f3b45")
 RELEASES = (V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, V0_9, V0_10, V0_11, V0_12, V0_13, V0_14, V0_15, V0_16)
 LATEST = RELEASES[-1]
 

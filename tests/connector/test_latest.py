@@ -15,6 +15,7 @@ import jjq
 from jjq.access.topic_state import partition_of
 from pyspark_jjq.read import planning
 from tests.support.cold import maintain
+from tests.support.old_settings import allowing_keyed_retention
 from tests.support.readers import advance, batch, drain, rows, source, stream
 from tests.support.stores import roll
 
@@ -131,9 +132,8 @@ def test_records_lost_after_planning_are_skipped_with_a_warning(store, caplog):
 
 
 def test_expired_records_are_reported(store, caplog):
-    topic = users(store, segment_rows=1, retention_segments=2)
-    assert "history" in caplog.text
-    caplog.clear()
+    with allowing_keyed_retention():
+        topic = users(store, segment_rows=1, retention_segments=2)
     for n in range(5):
         topic.push({"id": n, "name": "a"})
         roll(store, "t", 0)

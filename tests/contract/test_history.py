@@ -8,6 +8,7 @@ import pyarrow as pa
 import pytest
 
 import jjq
+from tests.support.old_settings import allowing_keyed_retention
 from tests.support.tables import eager_snapshots, files_with, pass_history  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("eager_snapshots")
@@ -162,7 +163,8 @@ def test_retention_in_place_of_the_history_drops_the_base(store):
     topic.push_file(io.BytesIO(b"content"), {"id": 1})
     pass_history(store)
     push(topic, "a", [2])
-    store.alter_topic("t", history=None, retention="1 ms")
+    with allowing_keyed_retention():
+        store.alter_topic("t", history=None, retention="1 ms")
     time.sleep(0.003)
     assert store.maintain(grace_us=0).errors == []
     assert (store.list_objects(), topic.describe()["snapshot_bytes"], names(topic, on_data_loss="skip")) == ([], 0, {})

@@ -12,6 +12,7 @@ import pytest
 
 import jjq
 from jjq.access.topic_state import partition_of
+from tests.support.old_settings import allowing_keyed_retention
 
 
 @dataclass
@@ -240,9 +241,8 @@ def test_a_key_in_two_partitions_is_reported_before_any_row(store):
 
 
 def test_expired_records_are_reported(store, caplog):
-    topic = store.create_topic("t", schema=User, key="id", segment_rows=1, retention_segments=2, sync="none")
-    assert "history" in caplog.text
-    caplog.clear()
+    with allowing_keyed_retention():
+        topic = store.create_topic("t", schema=User, key="id", segment_rows=1, retention_segments=2, sync="none")
     for n in range(4):
         topic.push(User(n, "a"))
     store.maintain()

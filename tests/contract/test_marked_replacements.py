@@ -12,6 +12,7 @@ from jjq import recovery
 from jjq.engine.pipes.runner import PipeRunner
 from jjq.engine.swaps import swap as swapping
 from tests.support.continued_topics import create, numbers, rows, stored
+from tests.support.old_settings import allowing_keyed_retention
 from tests.support.stores import assert_intact
 
 
@@ -302,7 +303,8 @@ def test_a_revert_brings_back_settings_but_keeps_a_raised_retention(store, is_ma
 
 
 def test_a_revert_needs_force_to_forget_that_keys_are_missing(store):
-    (topic := create(store, key="n", segment_rows=1, retention_segments=1)).keep_offsets()
+    with allowing_keyed_retention():
+        (topic := create(store, key="n", segment_rows=1, retention_segments=1)).keep_offsets()
     for n in (4, 5, 6):
         topic.push({"n": n})
     store.maintain()

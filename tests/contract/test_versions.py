@@ -7,6 +7,7 @@ import pytest
 
 import jjq
 from tests.readers.model import moment
+from tests.support.old_settings import allowing_keyed_retention
 from tests.support.versions import create, history, ids, rows, staged
 from tests.support.write_plans import load
 
@@ -221,7 +222,8 @@ def test_read_finishes_if_a_swap_interrupts_its_planning(store, monkeypatch, opt
 
 @pytest.mark.parametrize("setting", [{"retention_segments": 10}, {"retention_segments": 10, "key": "id"}], ids=str)
 def test_closing_a_segment_for_a_swap_is_no_conflict(store, setting):
-    create(store, **setting).push_many(rows(1, 2))
+    with allowing_keyed_retention():
+        create(store, **setting).push_many(rows(1, 2))
     store.delete_rows("t", "id = 1")
     store.topic("t").push_many(rows(3))
     assert ids(store.swap_topic(store.draft_topic("t", mode="overwrite"))) == []

@@ -17,6 +17,7 @@ from jjq.store.delta.digests import differing_values
 from tests.support.clouds import Relay
 from tests.support.delta import Clock, assert_equal, copied, exported, files_with, opened, unordered
 from tests.support.generated_rows import MOMENT, random_row, random_schema
+from tests.support.old_settings import allowing_keyed_retention
 from tests.support.tables import pass_history
 
 
@@ -236,7 +237,8 @@ def test_redaction_during_a_run_reaches_the_copy(store, topic, lake):
 
 
 def test_retention_in_a_keyed_topic_needs_skip(store, lake):
-    topic = store.create_topic("t", schema={"id": int}, key="id", segment_rows=1, retention_segments=1)
+    with allowing_keyed_retention():
+        topic = store.create_topic("t", schema={"id": int}, key="id", segment_rows=1, retention_segments=1)
     for number in range(4):
         topic.push({"id": number})
     exported(store, lake)

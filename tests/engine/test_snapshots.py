@@ -13,6 +13,7 @@ from jjq.engine.maintenance import snapshots as building
 from jjq.engine.snapshots import tail_index
 from jjq.format import snapshots as snapshot_format
 from jjq.storage.reader import LogReader
+from tests.support.old_settings import allowing_keyed_retention
 from tests.support.stores import assert_intact, paths
 from tests.support.tables import eager_snapshots, scanned, snapshot_paths  # noqa: F401
 from tests.support.tiers import sample
@@ -258,7 +259,8 @@ def test_retention_is_not_undone_by_a_snapshot(store):
     for n in range(30):
         topic.push({"id": str(n)})
     store.maintain()
-    store.alter_topic("t", retention_segments=1)
+    with allowing_keyed_retention():
+        store.alter_topic("t", retention_segments=1)
     topic.push({"id": "last"})
     store.maintain(grace_us=0)
     for read in (topic.table, lambda: topic.get("1")):

@@ -24,6 +24,7 @@ from jjq.model import TablePart, TableRead
 from jjq.scans import planning
 from jjq.storage.disk_cache import DISK
 from tests.support.copies import copies_of, create, earn_copy, keepers_of, only_copies, settle, store
+from tests.support.old_settings import allowing_keyed_retention
 from tests.support.shared import wait_until
 from tests.support.tables import eager_snapshots, feed_of, pass_history
 
@@ -151,7 +152,8 @@ def test_a_copy_that_a_base_has_passed_is_not_used(store):
 def test_a_copy_does_not_hide_that_retention_dropped_rows(store):
     topic = create(store)
     earn_copy(topic)
-    store.alter_topic("t", retention="1 ms")
+    with allowing_keyed_retention():
+        store.alter_topic("t", retention="1 ms")
     assert wait_until(lambda: store.maintain() and topic.offsets()[0].start)
     with pytest.raises(jjq.DataLoss):
         topic.get(1)

@@ -34,6 +34,7 @@ from tests.histories.writer import (
     Writer,
     operation,
 )
+from tests.support.old_settings import allowing_keyed_retention
 
 __all__ = ["OPERATIONS"]
 
@@ -377,7 +378,11 @@ def expire(w: Writer, kind: Kind = Kind.TRIM) -> None:
     newest = w.calls[-1].added
     with w.write(kind, is_gradual=True) as call:
         records = w.topic().read(metadata=METADATA).read_all().to_pylist()
-        w.store.alter_topic(TOPIC, retention_segments=1)
+        if kind is Kind.EXPIRE_KEYS:  # a broker in another process would refuse it
+            with allowing_keyed_retention(), jjq.open(w.site.location, maintenance=False) as store:
+                store.alter_topic(TOPIC, retention_segments=1)
+        else:
+            w.store.alter_topic(TOPIC, retention_segments=1)
         while (report := w.store.maintain()).busy:
             time.sleep(0.02)
         offsets = w.store.alter_topic(TOPIC, retention_segments=None).offsets()

@@ -18,6 +18,7 @@ from jjq.engine.write import staging
 from jjq.history.versions import Change as ChangeLabel
 from tests.support.cold import evict_everything, maintain
 from tests.support.layouts import new_files, old_files
+from tests.support.old_settings import allowing_keyed_retention
 from tests.support.stores import roll
 from tests.support.tables import feed_of, pass_history
 
@@ -207,7 +208,8 @@ class Model:
         self.in_base, self.log = self.in_base + self.log, []
 
     def expire(self):
-        self.store.alter_topic("t", retention="1 ms")
+        with allowing_keyed_retention():
+            self.store.alter_topic("t", retention="1 ms")
         moment()
         assert maintain(self.store).expired_records == len(self.log)
         self.store.alter_topic("t", retention=None)

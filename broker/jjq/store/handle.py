@@ -46,7 +46,7 @@ from jjq.base.suggestions import suggest_keywords
 from jjq.columns.copying import copy_value
 from jjq.columns.definitions import to_schema
 from jjq.columns.evolution import reordered_structs
-from jjq.config import HOT_BYTES, Duration, check_partitions, retention_warning
+from jjq.config import HOT_BYTES, Duration, check_partitions
 from jjq.errors import Forbidden, InvalidArgument, InvalidName, StoreError, TopicNotFound
 from jjq.filters.parameters import Params, bind
 from jjq.format.sealed import BATCH_BYTES
@@ -224,7 +224,6 @@ class Store(AsyncClosing, HidesInternals):
         topic = backend.create_topic(
             checked_name, partitions, columns, check_bool(exist_ok, "exist_ok"), dict(settings)
         )
-        _warn_of_retention(name, topic, settings)
         for struct in reordered_structs(topic.schema or (), columns or ()):
             logging.getLogger("jjq").warning(
                 "topic %r has nested fields in the order %r, and a plain tuple fills them in that order; "
@@ -307,7 +306,8 @@ class Store(AsyncClosing, HidesInternals):
         occurs twice, that raises InvalidArgument and changes nothing. The key and the partitions of a keyed topic
         cannot change.
 
-        Raises SchemaMismatch for other schema changes, and InvalidArgument for fewer partitions.
+        Raises SchemaMismatch for other schema changes, and InvalidArgument for fewer partitions or for a new or lower
+        retention on a keyed topic.
         """
         backend = self._open(write=True)
         partitions = _check_optional(check_partitions, partitions)
@@ -319,15 +319,13 @@ class Store(AsyncClosing, HidesInternals):
                 add_key(self, old_topic, partitions, settings)
                 return self.topic(name)
             settings["key"] = spell_key(old_topic, settings["key"])
-        topic = backend.alter_topic(
+        return backend.alter_topic(
             check_topic(name),
             partitions,
             _check_optional(to_schema, add_columns, "add_columns"),
             dict(settings),
             _check_optional(to_schema, change_columns, "change_columns"),
         )
-        _warn_of_retention(name, topic, settings)
-        return topic
 
     def delete_topic(self, name: str) -> None:
         """Deletes a topic with its records, consumers, drafts and replaced topics. Its users get TopicDeleted."""
@@ -350,15 +348,13 @@ class Store(AsyncClosing, HidesInternals):
         """
         if mode not in ("create", "replace", "overwrite", CORRECT):
             raise InvalidArgument(f"mode must be 'create', 'replace' or 'overwrite', not {short_repr(mode)}")
-        draft = self._open(write=True).draft_topic(
+        return self._open(write=True).draft_topic(
             check_name(name, "topic"),
             mode,
             _check_optional(check_partitions, partitions),
             _check_optional(to_schema, schema),
             dict(settings),
         )
-        _warn_of_retention(name, draft, settings)
-        return draft
 
     def swap_topic(
         self,
@@ -1144,8 +1140,3 @@ def _check_transactional_id(name: object) -> str:
     if not isinstance(name, str) or re.search("[\0\ud800-\udfff]", name):
         raise InvalidArgument(f"{short_repr(name)} is not a transactional ID")
     return name
-
-
-def _warn_of_retention(name: str, topic: Topic, settings: Mapping[str, Any]) -> None:
-    if warning := retention_warning(name, topic.config, settings):
-        logging.getLogger("jjq").warning("%s", warning)

@@ -115,9 +115,12 @@ def test_a_fetch_that_the_base_overtakes_does_not_reset_the_consumer(broker, mon
     assert [(each.offset, each.value) for each in records_in(wire.fetch("t", 0).records)] == [(1, b"2"), (2, b"3")]
 
 
-def test_retention_on_a_keyed_topic_logs_a_warning(broker, caplog):
-    broker.store.create_topic("t", schema={"id": int}, key="id")
+def test_new_retention_on_a_keyed_topic_is_refused(broker):
+    config = broker.store.create_topic("t", schema={"id": int}, key="id").config
+    admin = Admin(broker.wire())
     changes = [("cleanup.policy", SET, "compact,delete"), ("retention.ms", SET, "60000")]
-    assert Admin(broker.wire()).alter("t", *changes) == Code.NONE
-    assert broker.store.topic("t").config.retention_us == 60_000_000
-    assert "`history`" in caplog.text
+    assert admin.alter("t", *changes) == Code.INVALID_CONFIG
+    assert broker.store.topic("t").config == config
+    assert admin.alter("t", changes[0]) == Code.NONE
+    broker.store.create_topic("windows")
+    assert admin.alter("windows", *changes) == Code.NONE

@@ -7,7 +7,7 @@ import hashlib
 from collections.abc import Container, Iterator
 from typing import Any
 
-from jjq.config import DEFAULT_COMPRESSION, MAX_PARTITIONS, TopicConfig
+from jjq.config import DEFAULT_COMPRESSION, MAX_PARTITIONS, TopicConfig, check_keyed_retention
 from jjq.errors import JjqError, TopicExists, TopicNotFound
 from jjq.model import check_name
 from jjq.server.auth.guard import ANY, PERMISSION_FOR
@@ -281,8 +281,8 @@ def alter_configs(client: Client, request: Request) -> Reply:
             else:
                 for setting in resource.configs:
                     new_configs.alter(setting.name, setting.config_operation, setting.value)
-            # This call only validates the settings.
-            config.changed(settings := new_configs.changes())
+            settings = new_configs.changes()
+            check_keyed_retention(resource.resource_name, config.changed(settings), [config])  # also for validate_only
             if settings and not request.body.validate_only:
                 store.alter_topic(resource.resource_name, **settings)
                 suspends_history = config.history_us and settings.get("history", True) is None

@@ -71,7 +71,7 @@ from jjq.format.statistics import Bounds
 from jjq.history.queries import QueryInfo, QueryRecord, ReadTopic, WrittenTopic, topics_in, unselected_topics_in
 from jjq.history.run_ids import RunId, run_with_call
 from jjq.history.sink_dead_letters import POSITION_HEADER, TRUNCATED_HEADER, TargetPosition
-from jjq.history.versions import ADD_KEY, ANY_VERSION, Change, WriteDetails
+from jjq.history.versions import ADD_KEY, ANY_VERSION, Change, WriteDetails, check_user_metadata
 from jjq.history.versions import UNKNOWN as UNKNOWN_REPLACEMENT
 from jjq.history.writer_names import PER_TABLE, WriterName
 from jjq.model import LogPosition, TablePart, TableRead, TableSnapshot, check_name, visible_name
@@ -89,6 +89,7 @@ from jjq.plans.plan import ALL_ROWS, Append, ChangeRows, Swap, WritePlan, Writer
 from jjq.plans.preconditions import APPEND_ONLY, Precondition, check_may_change
 from jjq.plans.provenance import Provenance
 from jjq.plans.rebasing import rebase
+from jjq.plans.statements import end_statement, in_statement
 from jjq.plans.summaries import RowSummary, SummaryCollector
 from jjq.plans.target import DATABASE_BYTES, StageOwner
 from jjq.plans.work import run_payload, using_cluster
@@ -239,6 +240,7 @@ __all__ = [
     "check_placement",
     "check_range",
     "check_schema",
+    "check_user_metadata",
     "check_version_order",
     "column_paths",
     "common_schema",
@@ -258,6 +260,7 @@ __all__ = [
     "emptied_at",
     "encode_key_columns",
     "end_offsets_as_of",
+    "end_statement",
     "end_version_at",
     "ending_offsets",
     "erased_times",
@@ -270,6 +273,7 @@ __all__ = [
     "has_bases",
     "headers_array",
     "host",
+    "in_statement",
     "intersect",
     "is_connection_string",
     "is_database_url",

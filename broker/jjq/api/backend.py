@@ -103,7 +103,9 @@ class Backend(Protocol):
         columns: Sequence[str] | None,
         new_partitions: bool,
     ) -> Iterator[list[Record]]: ...
-    def stage(self, default_partition: int, owner: tuple[str, int] | None, inline_bytes: int) -> Stage: ...
+    def stage(
+        self, default_partition: int, owner: tuple[str, int] | None, inline_bytes: int, statement_id: str | None = None
+    ) -> Stage: ...
     def commit(self, request: CommitRequest) -> Commit: ...
     def discard(self, staged: list[StagedFile]) -> None: ...
     def brokers(self) -> list[BrokerInfo]: ...
@@ -172,6 +174,9 @@ class Backend(Protocol):
 
     def features(self) -> Features:
         return Features()
+
+    def end_statement(self, statement_id: str, topic_ids: Sequence[str]) -> None:
+        """Removes a statement's uncommitted files from these topics, and lets maintenance remove any others."""
 
     def stage_object(self, topic_id: str, content: bytes) -> None:
         """Stores a large object for a record that a commit will add. Without that record, it expires after a day."""

@@ -265,8 +265,10 @@ class Client(Backend):
         finally:
             self.connection.tell("close_handle", handle=handle)
 
-    def stage(self, default_partition: int, owner: tuple[str, int] | None, inline_bytes: int) -> Stage:
-        return staging.RemoteStage(self._session, default_partition, owner, inline_bytes=inline_bytes)
+    def stage(
+        self, default_partition: int, owner: tuple[str, int] | None, inline_bytes: int, statement_id: str | None = None
+    ) -> Stage:
+        return staging.RemoteStage(self._session, default_partition, owner, inline_bytes, statement_id)
 
     def commit(self, request: CommitRequest) -> Commit:
         return staging.commit(self._session, request)
@@ -276,6 +278,9 @@ class Client(Backend):
 
     def discard(self, staged: list[StagedFile]) -> None:
         self.connection.act("discard", staged=[file.to_json() for file in staged])
+
+    def end_statement(self, statement_id: str, topic_ids: Sequence[str]) -> None:
+        self.connection.act("end_statement", statement_id=statement_id, topic_ids=list(topic_ids))
 
     def brokers(self) -> list[BrokerInfo]:
         if not self.connection.brokers.clustered:

@@ -217,8 +217,10 @@ class Engine(Backend):
     ) -> Iterator[list[Record]]:
         return fetcher.follow(self.context, topic, start_positions, columns, new_partitions=new_partitions)
 
-    def stage(self, default_partition: int, owner: tuple[str, int] | None, inline_bytes: int) -> Stage:
-        return staging.EngineStage(self.context, default_partition, owner, inline_bytes=inline_bytes)
+    def stage(
+        self, default_partition: int, owner: tuple[str, int] | None, inline_bytes: int, statement_id: str | None = None
+    ) -> Stage:
+        return staging.EngineStage(self.context, default_partition, owner, inline_bytes, statement_id)
 
     def commit(self, request: CommitRequest) -> Commit:
         request = table_writers.resolve(self.context, request)
@@ -233,6 +235,9 @@ class Engine(Backend):
 
     def discard(self, staged: list[StagedFile]) -> None:
         self.context.sink.discard(staged)
+
+    def end_statement(self, statement_id: str, topic_ids: Sequence[str]) -> None:
+        staging.end_statement(self.context, statement_id, topic_ids)
 
     def brokers(self) -> list[BrokerInfo]:
         return [] if self.context.cluster is None else self.context.cluster.brokers()

@@ -367,7 +367,7 @@ class Store(AsyncClosing, HidesInternals):
         run_id: str | None = None,
         staged: Sequence[StagedFile] = (),
         change: tuple[str, int | None] | Change | None = None,
-        details: tuple[str, int | None, int | None, int | None, str | None] | None = None,
+        details: tuple[str, int | None, int | None, int | None, *tuple[str | None, ...]] | None = None,
     ) -> Topic:
         """Gives a draft its name in one transaction, and returns a new handle. The old topic is kept for a day.
 
@@ -981,7 +981,7 @@ class Store(AsyncClosing, HidesInternals):
         rows_may_differ: bool = False,
         read_at: Sequence[ReadPoint] = (),
         change: tuple[str, int | None] | Change | None = None,
-        details: tuple[str, int | None, int | None, int | None, str | None] | None = None,
+        details: tuple[str, int | None, int | None, int | None, *tuple[str | None, ...]] | None = None,
     ) -> Commit:
         """Makes staged files visible in the given order, in one transaction across all topics and partitions.
 
@@ -992,7 +992,8 @@ class Store(AsyncClosing, HidesInternals):
         `read_at` has a point for each keyed topic that the rows were computed from. The files are discarded with
         CommitConflict if one of their keys has changed since, or with StaleChange if one would lose by `sequence_by`.
         `change` labels the new version with an operation and the number of removed rows, as in `("delete", 3)`.
-        `details` adds a statement's command, its inserted, updated and deleted rows, and its ID, for Spark's `history`.
+        `details` adds a statement's command, its inserted, updated and deleted rows, its ID and, optionally, its
+        `userMetadata`, for Spark's `history`.
 
         Raises WriterConflict or StagedFileMissing without changing anything.
         """

@@ -160,6 +160,7 @@ class SinkOptions:
     timestamp_column: str | None = None
     settings: Mapping[str, Any] = field(default_factory=dict)  # of a new topic
     dead_letter: str | None = None
+    user_metadata: str | None = None
     writer_id: str | None = None
     batch_id: int | None = None
     is_per_table: bool = False  # `writer_id` is a txnAppId
@@ -287,6 +288,7 @@ def parse_sink(options: Mapping[str, str]) -> SinkOptions:
         timestamp_column=by_name.get("timestampcolumn"),
         settings=_topic_settings(by_name),
         dead_letter=_parse_dead_letter(by_name),
+        user_metadata=next((str(text) for name, text in options.items() if name.lower() == "usermetadata"), None),
         writer_id=by_name.get("writerid"),
         batch_id=batch_id,
         is_per_table=is_per_table,

@@ -27,10 +27,11 @@ class Instant:
     """A point in time as written. It is resolved on use, because it may be relative to now."""
 
     text: str
+    is_inclusive: bool = False  # an end that includes its own microsecond
 
     def at_us(self, now: int | None = None) -> int:
         """Microseconds since the epoch. A relative time counts from `now`, by default on the local clock."""
-        return _instant_us(self.text, "the time", now)
+        return _instant_us(self.text, "the time", now) + int(self.is_inclusive)
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,6 +80,21 @@ def parse_boundary(options: Mapping[str, str], side: str, selection: Selection) 
     if (text := options.get(offsets_option.lower())) is not None:
         return parse_offsets(text, offsets_option, selection)
     return None
+
+
+def with_feed_bound(ending: Boundary | None, *, change_feed: bool, is_inclusive: bool) -> Instant:
+    """Apply the option endingBoundInclusive to a read's end. Raises InvalidArgument unless that is a feed's time."""
+    if not (change_feed and isinstance(ending, Instant)):
+        raise InvalidArgument(
+            "endingBoundInclusive is for a read with readChangeFeed and endingTimestamp; set those, or remove it",
+            option="endingBoundInclusive",
+        )
+    return Instant(ending.text, is_inclusive)
+
+
+def is_absolute_time(boundary: Boundary | None) -> bool:
+    """Return whether a boundary is a single time that does not depend on the clock."""
+    return isinstance(boundary, Instant) and boundary.at_us(now=0) == boundary.at_us(now=1)
 
 
 def _parse_version(

@@ -64,6 +64,7 @@ class ReadRequest(Request, total=False):
     columns: list[str]
     structs: SchemaText  # the columns of which a query uses only some fields
     used: SchemaText  # the columns of a micro-batch
+    passed: list[list[str]]  # the paths of the columns and fields that a stream's query passes on
     columnar: str  # the session's setting
     filters: list[Json]
     filterTexts: list[str]

@@ -28,7 +28,15 @@ from jjq.integration import (
     without_password,
 )
 from pyspark_jjq import trust
-from pyspark_jjq.options.boundaries import EARLIEST, Boundary, Instant, Version, parse_boundary
+from pyspark_jjq.options.boundaries import (
+    EARLIEST,
+    Boundary,
+    Instant,
+    Version,
+    is_absolute_time,
+    parse_boundary,
+    with_feed_bound,
+)
 from pyspark_jjq.options.declared import BROKER_OPTIONS as BROKER_OPTIONS
 from pyspark_jjq.options.declared import METADATA_COLUMNS as METADATA_COLUMNS
 from pyspark_jjq.options.declared import SINK_OPTIONS as SINK_OPTIONS
@@ -108,6 +116,7 @@ class SourceOptions:
     starting: Boundary | None = None
     starting_without_match: str = "error"
     ending: Boundary | None = None
+    is_ending_ambiguous: bool = False  # it is a feed's endingTimestamp, which Delta Lake includes and Kafka does not
     fail_on_data_loss: bool = True
     max_offsets_per_trigger: int | None = None
     max_bytes_per_trigger: int | None = None
@@ -130,7 +139,7 @@ class SourceOptions:
     by_version: bool = False  # it has startingVersion or endingVersion
     live_read: bool = False
     skip_change_commits: bool = False
-    fail_on_new_columns: bool = False
+    fail_on_new_columns: bool | None = None  # None: only if the query passes on all columns
     push_down_predicate: bool = False
     ignored_names: tuple[str, ...] = ()
 
@@ -189,6 +198,9 @@ def parse_source(options: Mapping[str, str]) -> SourceOptions:
     selection = _with_version(selection, by_name)
     starting = parse_boundary(by_name, "starting", selection)
     ending = parse_boundary(by_name, "ending", selection)
+    includes_end = _parse_optional_bool(by_name, "endingBoundInclusive")
+    if includes_end is not None:
+        ending = with_feed_bound(ending, change_feed=change_feed, is_inclusive=includes_end)
     if isinstance(starting, Version) and isinstance(ending, Version):
         check_version_order(starting.number, ending.number)
     if isinstance(ending, Instant) and starting in (None, EARLIEST) and _parse_bool(by_name, "latestByKey", False):
@@ -201,6 +213,7 @@ def parse_source(options: Mapping[str, str]) -> SourceOptions:
             by_name, "startingOffsetsByTimestampStrategy", ("error", "latest"), "latest" if change_feed else "error"
         ),
         ending=ending,
+        is_ending_ambiguous=change_feed and includes_end is None and is_absolute_time(ending),
         # A version is read completely or not at all.
         fail_on_data_loss=_parse_bool(by_name, "failOnDataLoss", True) or "versionasof" in by_name,
         max_offsets_per_trigger=max_offsets,
@@ -221,7 +234,7 @@ def parse_source(options: Mapping[str, str]) -> SourceOptions:
         by_version=has_feed_versions(by_name),
         skip_change_commits=_parse_bool(by_name, "skipChangeCommits", False),
         live_read=_parse_bool(by_name, "liveRead", False),
-        fail_on_new_columns=_parse_bool(by_name, "failOnNewColumns", False),
+        fail_on_new_columns=_parse_optional_bool(by_name, "failOnNewColumns"),
         push_down_predicate=_parse_bool(by_name, "pushDownPredicate", False),
         subscriber=check_name(by_name["subscriber"], "subscriber") if "subscriber" in by_name else None,
         resume_writer=check_name(by_name["resumewriter"], "writer") if "resumewriter" in by_name else None,
@@ -515,6 +528,10 @@ def _parse_metadata(options: Mapping[str, str], change_feed: bool) -> tuple[str,
 
 def _parse_bool(options: Mapping[str, str], option: str, default: bool) -> bool:
     return _parse_choice(options, option, ("true", "false"), str(default)) == "true"
+
+
+def _parse_optional_bool(options: Mapping[str, str], option: str) -> bool | None:
+    return _parse_bool(options, option, False) if option.lower() in options else None
 
 
 def _parse_choice(options: Mapping[str, str], option: str, choices: tuple[str, ...], default: str) -> str:

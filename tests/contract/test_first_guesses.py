@@ -23,6 +23,7 @@ SELECTIONS = [
 
 
 def assert_agrees_with_read(topic, **options):
+    options = {"latest_by_key": False, **options}
     rows = topic.read(**options).read_all()
     assert topic.count(**options) == len(rows), options
     assert topic.to_polars(**options).to_dicts() == rows.to_pylist(), options
@@ -89,16 +90,6 @@ def test_count_reports_removed_records(store):
     assert topic.count(0, on_data_loss="skip") == 6
     with pytest.raises(jjq.DataLoss):
         topic.count(0)
-
-
-@pytest.mark.embedded
-@pytest.mark.parametrize("call", ["count", "head", "to_polars"])
-def test_keyed_topic_warns_unless_rows_or_changes_are_chosen(store, call, caplog):
-    read = getattr(store.create_topic("t", schema={"id": int}, key="id"), call)
-    read(latest_by_key=False)
-    assert not caplog.records
-    read()
-    assert "latest_by_key" in caplog.text
 
 
 @pytest.mark.embedded

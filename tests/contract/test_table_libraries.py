@@ -19,8 +19,8 @@ def cities(store):
 
 @pytest.fixture
 def reads(monkeypatch):
-    """The columns and the number of rows taken, for each `Topic.read` that was consumed."""
-    found, read = [], jjq.Topic.read
+    """The columns and the number of rows taken, for each read that was consumed."""
+    found, read = [], jjq.Topic._read
 
     def counting(*args, **options):
         reader = read(*args, **options)
@@ -33,7 +33,7 @@ def reads(monkeypatch):
 
         return pa.RecordBatchReader.from_batches(reader.schema, batches())
 
-    monkeypatch.setattr(jjq.Topic, "read", counting)
+    monkeypatch.setattr(jjq.Topic, "_read", counting)
     return found
 
 
@@ -120,9 +120,10 @@ def test_scan_of_a_keyed_topic(store):
     topic = store.create_topic("keyed", schema=ROWS.schema, key="id", sync="none")
     topic.push_table(ROWS)
     topic.delete(2)
-    assert topic.scan_polars().select("id").collect()["id"].to_list() == [1, 2, 3, 2]
-    assert topic.scan_polars().select("_deleted").collect()["_deleted"].to_list() == [False, False, False, True]
-    assert topic.scan_polars(latest_by_key=True).select("size").collect()["size"].to_list() == [10, 30]
+    changes = topic.scan_polars(latest_by_key=False)
+    assert changes.select("id").collect()["id"].to_list() == [1, 2, 3, 2]
+    assert changes.select("_deleted").collect()["_deleted"].to_list() == [False, False, False, True]
+    assert topic.scan_polars().select("size").collect()["size"].to_list() == [10, 30]
 
 
 def test_scan_keeps_the_arguments_that_it_was_given(store):
@@ -139,20 +140,6 @@ def test_scan_keeps_the_arguments_that_it_was_given(store):
 def test_scan_checks_its_arguments_at_once(cities):
     with pytest.raises(jjq.InvalidArgument):
         cities.scan_polars(columns=["town"])
-
-
-def test_keyed_topic_warns_once_unless_the_caller_chose_its_changes(store, cities, caplog):
-    uses = (pl.DataFrame, jjq.Topic.to_pandas, lambda t: t.scan_polars().collect(), lambda t: duckdb.from_arrow(t).df())
-    for number, use in enumerate(uses):
-        topic = store.create_topic(f"keyed{number}", schema={"id": int}, key="id", sync="none")
-        topic.push({"id": 1})
-        topic.push_table(topic)
-        assert len(use(cities)) == 3
-        assert len(topic.table()) == len(topic.to_pandas(latest_by_key=True)) == len(topic.to_pandas(-1)) == 1
-        assert len(pa.table(topic.read())) == len(topic.to_pandas(latest_by_key=False)) == 2
-        assert len(caplog.records) == number
-        assert len(use(topic)) == len(use(store.topic(topic.name))) == 2
-        assert [each.args for each in caplog.records[number:]] == [(topic.name,)]
 
 
 @pytest.mark.parametrize("old_pyarrow", [False, True])

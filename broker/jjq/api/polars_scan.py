@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
 import pyarrow as pa
 
-from jjq.base.single_columns import unwrap_column
 from jjq.columns.schema import METADATA_TYPES
 from jjq.errors import InvalidArgument, SchemaMismatch
 from jjq.filters.value_lists import sql_of
@@ -29,13 +28,13 @@ def import_polars() -> Any:
 
 
 def scan(name: str, read: Callable[..., pa.RecordBatchReader], arguments: Mapping[str, Any]) -> Any:
-    """Builds a LazyFrame that calls `read`, which is `Topic.read`, with `arguments` each time it is collected."""
+    """Builds a LazyFrame that calls `read`, which is like `Topic.read`, with `arguments` each time it is collected."""
     pl = import_polars()
     from polars.io.plugins import register_io_source
 
     from jjq.filters.from_polars import to_sql
 
-    read = functools.partial(read, **{key: _copy(key, value) for key, value in arguments.items()})
+    read = functools.partial(read, **{key: _copy(value) for key, value in arguments.items()})
     with read() as reader:  # checks the arguments without reading rows
         schema = reader.schema
     types = pl.DataFrame(schema.empty_table()).schema
@@ -86,12 +85,6 @@ def _add_condition(user_filter: Where | None, condition: str) -> Where:
     return sql if isinstance(user_filter, str) else replace(user_filter, sql=sql)
 
 
-def _copy(name: str, argument: Any) -> Any:
-    """Copies a collection or iterator, so that every later read sees the same argument."""
-    if name in ("columns", "metadata", "partitions"):
-        argument = unwrap_column(argument, f"{name} must be a list")
-    if isinstance(argument, Mapping):
-        return dict(argument)
-    if isinstance(argument, Iterable) and not isinstance(argument, (str, bytes)):
-        return list(argument)
-    return argument
+def _copy(argument: Any) -> Any:
+    """Copies a position by partition, so that every later read sees the same argument."""
+    return dict(argument) if isinstance(argument, Mapping) else argument

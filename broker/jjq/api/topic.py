@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -62,7 +61,7 @@ from jjq.model import (
     TopicRow,
     make_position,
 )
-from jjq.scans import shared_lookups
+from jjq.scans import default_rows, shared_lookups
 from jjq.scans.backdated import OffsetInterval, offset_ranges_by_time, plan_offset_ranges, warn_of_untrimmed
 from jjq.scans.change_feed import open_feed
 from jjq.scans.listing import list_versions, warn_of_newer_records
@@ -76,7 +75,6 @@ from jjq.start import ReadPosition, check_order
 
 Result = TypeVar("Result")
 _READ_KEYWORDS = ("start", "end", *ReadOptions.__annotations__)
-_warned_ids: set[str] = set()  # the topics for which `_warn_of_changes` has logged its warning
 
 
 class _ReadPlan(NamedTuple):
@@ -334,8 +332,9 @@ class Topic(HidesInternals, TableSource, PushTarget):
         and report a partial failure like `push_many`.
 
         `merge_schema` adds columns and nested fields and widens types as the data requires, in the same transaction.
+        If `data` is a topic, all its records are copied, including deletes.
         """
-        # Read a source topic here. Its Arrow stream would warn of a keyed topic's old rows, which a copy needs.
+        # Read a source topic here. Its Arrow stream would leave out a keyed topic's deletes, which a copy needs.
         if isinstance(data, Topic):
             data.refresh()
             data = data.read().read_all()
@@ -685,16 +684,25 @@ class Topic(HidesInternals, TableSource, PushTarget):
         return _ReadPlan(self.select(columns), metadata_names, slices, start_offsets)
 
     def count(
-        self, start: ReadPosition = "earliest", end: ReadPosition = "latest", **options: Unpack[ReadOptions]
+        self, start: ReadPosition | None = None, end: ReadPosition = "latest", **options: Unpack[ReadOptions]
     ) -> int:
-        """The number of rows that `read` would return. For a keyed topic, `latest_by_key` chooses rows or changes.
+        """The number of rows. It takes the arguments of `read`, but a keyed topic gives its current rows by default.
 
-        A plain count comes from the offsets. Any other reads only the columns that select the rows.
+        A keyed topic gives its log if there is a `start`, if the options name `_deleted` or `_offset`, or with
+        `latest_by_key=False`. A plain count of a log comes from the offsets. Any other reads only the columns that
+        select the rows.
         """
         check_keywords("count", options, _READ_KEYWORDS)
-        self._warn_of_changes(start, options)
-        scan = self._create_scan(start, end, options)
-        return self._run_scan(scan, self._count)
+        return self._run_on_rows(start, end, options, self._count)
+
+    def _run_on_rows(
+        self, start: ReadPosition | None, end: ReadPosition, options: ReadOptions, run: Callable[[Scan], Result]
+    ) -> Result:
+        """Calls `run` with a scan of the rows that `count` describes."""
+        scan = self._create_scan("earliest" if start is None else start, end, options)
+        if _has_chosen_rows(scan, start, options):
+            return self._run_scan(scan, run)
+        return self._run_scan(scan, lambda scan: run(default_rows.as_table(scan)))
 
     def _count(self, scan: Scan) -> int:
         if scan.columns or scan.metadata:
@@ -707,13 +715,16 @@ class Topic(HidesInternals, TableSource, PushTarget):
             return sum(map(len, batches))
 
     def head(
-        self, n: int = 5, start: ReadPosition = "earliest", end: ReadPosition = "latest", **options: Unpack[ReadOptions]
+        self,
+        n: int = 5,
+        start: ReadPosition | None = None,
+        end: ReadPosition = "latest",
+        **options: Unpack[ReadOptions],
     ) -> pa.Table:
-        """The first `n` rows of `read` as an Arrow table. It stops reading once it has them."""
+        """The first `n` of the rows that `count` counts, as an Arrow table. It stops reading once it has them."""
         check_keywords("head", options, ("n", *_READ_KEYWORDS))
         check_int(n, "n")
-        self._warn_of_changes(start, options)
-        return self._run_scan(self._create_scan(start, end, options), lambda scan: self._head(scan, n))
+        return self._run_on_rows(start, end, options, lambda scan: self._head(scan, n))
 
     def _head(self, scan: Scan, row_count: int) -> pa.Table:
         read_plan = self._plan_exact_rows(scan)
@@ -732,49 +743,57 @@ class Topic(HidesInternals, TableSource, PushTarget):
         return read_plan
 
     def to_pandas(
-        self, start: ReadPosition = "earliest", end: ReadPosition = "latest", **options: Unpack[ReadOptions]
+        self, start: ReadPosition | None = None, end: ReadPosition = "latest", **options: Unpack[ReadOptions]
     ) -> Any:
-        """`read` as a pandas DataFrame. For a keyed topic, set `latest_by_key` to choose its rows or its changes."""
-        self._warn_of_changes(start, options)
-        return to_frame(self.read(start, end, **options).read_all())
+        """The rows that `count` counts, as a pandas DataFrame. A keyed topic gives its current rows by default."""
+        check_keywords("to_pandas", options, _READ_KEYWORDS)
+        return to_frame(self._read_rows(start, end, **options).read_all())
 
     def to_polars(
-        self, start: ReadPosition = "earliest", end: ReadPosition = "latest", **options: Unpack[ReadOptions]
+        self, start: ReadPosition | None = None, end: ReadPosition = "latest", **options: Unpack[ReadOptions]
     ) -> Any:
-        """`read` as a Polars DataFrame. For a keyed topic, set `latest_by_key` to choose its rows or its changes."""
+        """The rows that `count` counts, as a Polars DataFrame. A keyed topic gives its current rows by default."""
+        check_keywords("to_polars", options, _READ_KEYWORDS)
         polars = polars_scan.import_polars()
-        self._warn_of_changes(start, options)
-        return polars.DataFrame(self.read(start, end, **options).read_all())
+        return polars.DataFrame(self._read_rows(start, end, **options).read_all())
 
     def scan_polars(
-        self, start: ReadPosition = "earliest", end: ReadPosition = "latest", **options: Unpack[ReadOptions]
+        self, start: ReadPosition | None = None, end: ReadPosition = "latest", **options: Unpack[ReadOptions]
     ) -> Any:
-        """`read` as a Polars LazyFrame, which reads only the columns that a query uses and stops at its row limit.
+        """`to_polars` as a LazyFrame, which reads only the columns that a query uses and stops at its row limit.
 
         Simple filters skip files, as `where` does. Each `collect` reads the topic again.
         The frame keeps the columns that the topic has now.
         """
-        if options.get("version") is None:
+        check_keywords("scan_polars", options, _READ_KEYWORDS)
+        scan = self._create_scan("earliest" if start is None else start, end, options)
+        if scan.version is None:
             self.refresh()
-        self._warn_of_changes(start, options)
-        where = bind(options.get("where"), options.pop("params", None))  # the caller may change its values
-        return polars_scan.scan(self.name, self.read, {"start": start, "end": end, **options, "where": where})
+        # The scan has copies of the caller's lists and parameters, which may change before a `collect`.
+        arguments = {**options, "start": start, "end": end, "where": scan.where, "params": None}
+        arguments |= {"columns": scan.columns, "metadata": scan.metadata, "partitions": scan.partitions}
+        if _has_chosen_rows(scan, start, options):  # a query may not use the column that made the choice
+            arguments["latest_by_key"] = scan.current
+        return polars_scan.scan(self.name, self._read_rows, arguments)
 
     def __arrow_c_stream__(self, requested_schema: object = None) -> object:
-        """pyarrow, Polars and DuckDB accept a topic as a table. Each use is a new `read()` of all records and columns."""
-        self.refresh()
-        self._warn_of_changes("earliest", {})
-        return self.read().__arrow_c_stream__(requested_schema)
+        """pyarrow, Polars and DuckDB accept a topic as a table. A keyed topic gives its current rows.
 
-    def _warn_of_changes(self, start: ReadPosition, options: ReadOptions) -> None:
-        """Warns once if the caller may take a keyed topic's changes for its rows."""
-        if self.key and start == "earliest" and "latest_by_key" not in options and self.id not in _warned_ids:
-            _warned_ids.add(self.id)
-            logging.getLogger("jjq.topic").warning(
-                "topic %r is keyed, so this read includes old versions and deletes; for its current rows, use "
-                "topic.table() or latest_by_key=True; for its changes, use topic.read() or latest_by_key=False",
-                self.name,
-            )
+        Each use is a new read of all rows and columns.
+        """
+        self.refresh()
+        return self._read_rows().__arrow_c_stream__(requested_schema)
+
+    def __arrow_c_schema__(self) -> object:
+        """The schema of the Arrow stream. Without it, DuckDB would use `schema`, which has a keyed topic's `_deleted`."""
+        self.refresh()
+        columns, metadata = default_rows.as_table(Scan(self)).selection()
+        return output_schema(columns, metadata).__arrow_c_schema__()
+
+    def _read_rows(
+        self, start: ReadPosition | None = None, end: ReadPosition = "latest", **options: Unpack[ReadOptions]
+    ) -> pa.RecordBatchReader:
+        return self._run_on_rows(start, end, options, self._read)
 
     def records(self, slices: Sequence[Slice]) -> Iterator[Record]:
         """Reads slices as individual records."""
@@ -869,4 +888,9 @@ class Topic(HidesInternals, TableSource, PushTarget):
 
 def _is_unfiltered(scan: Scan) -> bool:
     """Whether a scan returns all records between its start and its end."""
-    return not scan.current and scan.where is None and scan.version is None
+    return not scan.current and scan.where is None and scan.version is None and not scan.as_of
+
+
+def _has_chosen_rows(scan: Scan, start: ReadPosition | None, options: ReadOptions) -> bool:
+    """Whether a call's arguments choose between a keyed topic's current rows and its log."""
+    return "latest_by_key" in options or start is not None or default_rows.names_log_column(scan)

@@ -96,7 +96,7 @@ else:
     from jjq._exports import list_names as __dir__  # noqa: F401
     from jjq._exports import load_export as __getattr__  # noqa: F401
 
-__version__ = "0.17.0.dev0"
+__version__ = "0.18.0.dev0"
 
 __all__ = [
     "BrokerInfo",

@@ -36,7 +36,15 @@ from jjq.base.urls import is_connection_string, is_database_url, without_passwor
 from jjq.client.detached import DetachedTopic
 from jjq.columns import compute
 from jjq.columns.casting import can_cast, cast, conform
-from jjq.columns.declared_key import DELETED, KeyFormat, declare_key, declare_sequence
+from jjq.columns.declared_key import (
+    DELETED,
+    SPARK_DETAILS,
+    KeyFormat,
+    check_exact_key,
+    declare_key,
+    declare_sequence,
+    inexact_type,
+)
 from jjq.columns.evolution import can_represent, can_represent_fields, convert_to_version, merge_schemas
 from jjq.columns.headers import headers_array
 from jjq.columns.json_values import json_text, jsonable
@@ -158,6 +166,7 @@ __all__ = [
     "RESCUED",
     "SEALED_BATCH_BYTES",
     "SNAPSHOT_BATCH_ROWS",
+    "SPARK_DETAILS",
     "TRUNCATED_HEADER",
     "UNKNOWN_REPLACEMENT",
     "Append",
@@ -229,6 +238,7 @@ __all__ = [
     "cast",
     "check_commit_columns",
     "check_end_offsets",
+    "check_exact_key",
     "check_feed",
     "check_feed_start",
     "check_history",
@@ -274,6 +284,7 @@ __all__ = [
     "headers_array",
     "host",
     "in_statement",
+    "inexact_type",
     "intersect",
     "is_connection_string",
     "is_database_url",

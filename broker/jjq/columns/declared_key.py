@@ -6,8 +6,9 @@ for single rows and for columns, and does not change when a key column is widene
 
 from __future__ import annotations
 
+import json
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from decimal import Decimal
 from typing import Any
 
@@ -23,6 +24,7 @@ _SEPARATOR = b","
 _ESCAPE = b"\\"
 _KEY_VALUE = re.compile(rb"((?:[^\\,]|\\.)*+),?", re.DOTALL)
 _ESCAPE_SEQUENCE = re.compile(rb"\\(.)", re.DOTALL)
+SPARK_DETAILS = b"jjq.spark"  # a field's metadata: JSON with any of "type", "collation", "udt" and "metadata"
 _CHAR = re.compile(rb'"__CHAR_VARCHAR_TYPE_STRING": "char\((\d+)\)')  # in the metadata that Spark gives a column
 
 
@@ -50,6 +52,42 @@ def declare_key(schema: pa.Schema | None, key: Sequence[str]) -> tuple[pa.Schema
                 "time type, or a struct of those"
             )
     return schema, tuple(names)
+
+
+def inexact_type(field: pa.Field) -> str | None:
+    """Describe a Spark type, at any depth of a field, whose equal values can have different bytes."""
+    try:
+        details = json.loads((field.metadata or {}).get(SPARK_DETAILS, b"{}"))
+    except (ValueError, RecursionError):
+        details = None
+    if isinstance(details, dict):
+        if details.get("collation", "UTF8_BINARY") != "UTF8_BINARY":
+            return f"the collation {details['collation']}"
+        if details.get("type") == "variant":
+            return "the type variant"
+    children = (field.type.field(index) for index in range(field.type.num_fields))
+    return next(filter(None, map(inexact_type, children)), None)
+
+
+def check_exact_key(schema: pa.Schema, key: Sequence[str], earlier_fields: Iterable[pa.Field] = ()) -> None:
+    """Raise SchemaMismatch if values that are equal in Spark would be different keys.
+
+    `earlier_fields` are the key columns that the table has or had. It may go on using those.
+    """
+    inexact_types = {name: kind for name in key if (kind := inexact_type(schema.field(name)))}
+    for field in earlier_fields if inexact_types else ():
+        if inexact_types.get(field.name) == inexact_type(field):
+            inexact_types.pop(field.name, None)
+    for name, kind in inexact_types.items():
+        replacement = f"lower({name}) COLLATE UTF8_BINARY"
+        if kind == "the type variant":
+            replacement = f"to_json({name})"
+        elif pa.types.is_nested(schema.field(name).type):
+            replacement = "its fields, each as lower(field) COLLATE UTF8_BINARY"
+        raise SchemaMismatch(
+            f"key column {name!r} has {kind}, but keys are compared as bytes, so values that are equal in Spark would "
+            f"be different keys; use a normalised column as the key, such as {replacement}"
+        )
 
 
 def declare_sequence(schema: pa.Schema, key: Sequence[str], column: str) -> str:

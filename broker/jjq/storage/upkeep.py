@@ -110,6 +110,7 @@ class MaintenanceRun(NamedTuple):
     stop: threading.Event | None  # given in background runs
     release_files: Callable[[str], object]  # closes this process's cached copy of a segment, given by ID
     active_bytes: Callable[[TopicRow, PartitionRow], int | None]  # None for a segment without records
+    may_remove: Callable[[str], bool] | None = None  # a vacuum removes only the obsolete files with these paths or keys
 
 
 class Housekeeping(Protocol):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import os
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -416,6 +417,15 @@ class Store(AsyncClosing, HidesInternals):
         """
         return self._open(write=True).erase_replaced(check_name(name, "topic"))
 
+    def vacuum(self, name: str, hours: float) -> None:
+        """Erases the rows that were replaced or deleted at least `hours` ago, and their files. This cannot be undone.
+
+        Current rows and later changes stay, and no setting changes. Raises TopicInUse, before any change, if a
+        subscriber, channel, group or pipe still needs the old records.
+        """
+        checked_name = check_name(name, "topic")
+        self._open(write=True).vacuum(checked_name, check_number(hours, "hours", 0, math.inf))
+
     def rename_topic(self, name: str, new_name: str) -> Topic:
         """Renames a topic and discards its drafts. Returns a new handle, or raises TopicExists or TopicInUse."""
         return self._open(write=True).rename_topic(check_name(name, "topic"), check_name(new_name, "topic"))
@@ -448,6 +458,8 @@ class Store(AsyncClosing, HidesInternals):
         `where` and `params` are as in `Topic.read`. A keyed topic gets a delete for each row. Any other topic is continued
         by a copy of its remaining records, unless nothing matches. Its writers and consumers carry on. Raises
         CommitConflict, or TopicInUse if a consumer has not passed the last deleted row.
+
+        The rows stay readable in the table's history until `vacuum` erases them.
         """
         correction = self._start_correction(name)
         return correction.delete(correction.parse(bind(where, params)))

@@ -1,14 +1,15 @@
-"""Checks that programs and data from every release keep working. `harness.RELEASES` lists the releases.
+"""Checks that programs of the last release, and stored data of every release, keep working.
 
-A probe in `probes/` uses one public interface and returns what it observed. `record.py` runs the probes against a
-release and saves the results in `recorded/VERSION/`. The tests run the same probes against this checkout and compare.
+`harness.RELEASES` lists the releases. `recorded/VERSION/` has the stores, backups and checkpoints that each one wrote,
+and in `store.json` what it read from its own store.
+
+A probe in `probes/` uses one public interface and returns what it observed. `record.py` runs the probes against the last
+release and saves the results beside its fixtures. The tests run the same probes against this checkout and compare.
 Additions and reworded messages pass. Removed names and changed values fail. So do a new form of an HTTP value, such
-as a cursor, and a new event in a stream; `recordings.EXCEPTIONS` lists those that a release did make.
+as a cursor, and a new event in a stream. `intended_changes.py` lists the exceptions, each with its upgrade step.
 
 To pin more behaviour, add a step to a probe and run `python -m tests.compat.record VERSION NAME`. Probes must run on
-the releases, so they use only released module paths. Steps that need a later release come last, so that one run can be
-compared with every recording. Do not edit the recordings by hand.
+the last release, so they use only its module paths. Do not edit the recordings by hand.
 
-To run a release beside this checkout, use `V0_2.python(...)` for a program and `broker(store, release=V0_2)` for a
-broker, as `test_shared_store.py` does.
+To let a release write a store or a checkpoint during a test, use `V0_17.python(...)`.
 """

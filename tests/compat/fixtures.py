@@ -216,6 +216,22 @@ def write_partition_by_checkpoints(directory: Path, release: Release) -> None:
     pack(release, "partition_by_checkpoints", directory)
 
 
+def write_further_column_checkpoint(directory: Path, release: Release) -> None:
+    """A stream with `partitionBy("day", "ts")` has copied the numbers 0 to 7 to a table that declares only `day`."""
+    copy_numbers(directory, "further_column")
+    pack(release, "further_column_checkpoint", directory)
+
+
+def write_failed_start_checkpoints(directory: Path, release: Release) -> None:
+    """Two queries failed in their first micro-batch, when the source had the numbers 0 to 7. Then 8 and 9 arrived.
+
+    `earliest` began at the first record. `default_start` has no starting options, and began where the release chose.
+    """
+    for job in ("earliest", "default_start"):
+        copy_numbers(directory / job, f"failing_{job}")
+    pack(release, "failed_start_checkpoints", directory)
+
+
 def write_added_key_store(directory: Path, release: Release) -> None:
     added_key_fixture.fill(str(directory / "store"))
     pack(release, "added_key_store", directory)

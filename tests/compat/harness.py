@@ -111,22 +111,15 @@ V0_14 = Release((0, 14, 0), "96e65222")
 V0_15 = Release((0, 15, 0), "e64ac9fc")
 V0_16 = Release((0, 16, 0), "192f9fe4")
 V0_17 = Release((0, 17, 0), "536f3b45")
-RELEASES = (V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, V0_9, V0_10, V0_11, V0_12, V0_13, V0_14, V0_15, V0_16)
+RELEASES = (
+    *(V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, V0_9, V0_10),
+    *(V0_11, V0_12, V0_13, V0_14, V0_15, V0_16, V0_17),
+)
 LATEST = RELEASES[-1]
 
 
 def since(first: Release) -> list[Release]:
     return [each for each in RELEASES if each >= first]
-
-
-def before(first: Release) -> list[Release]:
-    return [each for each in RELEASES if each < first]
-
-
-def rotating_release(seed: int) -> Release:
-    """The release that CI runs beside the first and the latest."""
-    between = RELEASES[1:-1]
-    return between[seed % len(between)]
 
 
 def release_named(version: str) -> Release:
@@ -141,14 +134,9 @@ def _python_path(release: Release) -> str:
         return release.export(directory)["PYTHONPATH"]
 
 
-def script(path: Path, release: Release) -> Iterator[str]:
-    """The steps in a text file, without comments. Those after a line `[VERSION]` need that release."""
-    for line in path.read_text(encoding="utf-8").splitlines():
-        if line.startswith("["):
-            if release_named(line.strip("[]")) > release:
-                return
-        elif line and not line.startswith("#"):
-            yield line
+def script(path: Path) -> list[str]:
+    """The steps in a text file, without comments."""
+    return [line for line in path.read_text(encoding="utf-8").splitlines() if line and not line.startswith("#")]
 
 
 def run_python(*arguments: Any, env: dict[str, str] | None = None) -> str:

@@ -1,7 +1,7 @@
 """Records a release: `python -m tests.compat.record VERSION [NAME...]`. Without names, it writes every JSON recording.
 
 Fixtures are written only when named, such as `store.tar.xz` or `checkpoint.tar.xz` (needs Java). Record `store` and
-`spark_options` afterwards, because they contain the fixtures' IDs.
+`spark_options` afterwards, because they contain the fixtures' IDs. Only the last release has probes to record.
 """
 
 import json
@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.compat import recordings
-from tests.compat.harness import V0_1, V0_2, Release, release_named, run_python
+from tests.compat.harness import LATEST, Release, release_named, run_python
 
 FIXTURES = {
     f"{name}.tar.xz": f"fixtures:write_{name}"
@@ -32,7 +32,7 @@ FIXTURES = {
         *("partitioned_checkpoint", "rewound_checkpoint"),
         *("json_store", "json_shared_store", "revived_store", "revived_shared_store"),
         *("added_key_store", "added_key_shared_store", "counted_store", "counted_shared_store"),
-        "partition_by_checkpoints",
+        *("partition_by_checkpoints", "further_column_checkpoint", "failed_start_checkpoints"),
     )
 }
 # Saved exactly as observed.
@@ -59,7 +59,6 @@ SCENARIOS = {
     "store": "probes.store:observe",
     "shared": "probes.shared:with_own_servers",
 }
-FIRST_RELEASE = {"shared": V0_2}
 # Appended to the exported source, so that Spark's workers also keep this machine's identity out of the fixtures.
 NEUTRAL_IDENTITY = """
 host = lambda: "recorder"
@@ -68,11 +67,11 @@ boot_id = lambda: "00000000-0000-4000-8000-000000000000"
 IDENTITY_MODULES = ("base/clock.py", "system/platform.py")
 
 
-def run(function: str, release: Release) -> Any:
+def run(function: str, *arguments: Release) -> Any:
     with tempfile.TemporaryDirectory() as scratch:
         directory = Path(scratch, "work")
         directory.mkdir()
-        return json.loads(json.dumps(pkgutil.resolve_name(f"tests.compat.{function}")(directory, release)))
+        return json.loads(json.dumps(pkgutil.resolve_name(f"tests.compat.{function}")(directory, *arguments)))
 
 
 def record(version: str, name: str) -> None:
@@ -80,20 +79,23 @@ def record(version: str, name: str) -> None:
     if name in FIXTURES:
         run(FIXTURES[name], release)
     elif name in LISTINGS:
-        recordings.save(release, name, run(LISTINGS[name], release))
+        recordings.save(release, name, run(LISTINGS[name]))
     else:
-        recordings.save(release, name, recordings.pattern(*(run(SCENARIOS[name], release) for _ in range(2))))
+        recordings.save(release, name, recordings.pattern(*(run(SCENARIOS[name]) for _ in range(2))))
 
 
 def main(version: str, *names: str) -> None:
     release = release_named(version)
+    names = names or (*LISTINGS, *SCENARIOS)
+    if release != LATEST and not FIXTURES.keys() >= set(names):
+        sys.exit(f"only {LATEST} has probes to record; for {release}, name fixtures")
     release.recorded.mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory() as scratch:
         env = release.export(Path(scratch))
         for module in filter(Path.exists, (Path(scratch, "broker/jjq", each) for each in IDENTITY_MODULES)):
             module.write_text(module.read_text(encoding="utf-8") + NEUTRAL_IDENTITY, encoding="utf-8")
         run_python("-m", "compileall", "-q", scratch)  # Spark gives a worker only seconds to start.
-        for name in names or [each for each in (*LISTINGS, *SCENARIOS) if release >= FIRST_RELEASE.get(each, V0_1)]:
+        for name in names:
             run_python("-c", f"from tests.compat.record import record; record({version!r}, {name!r})", env=env)
             print(f"recorded {name}")
 

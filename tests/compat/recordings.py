@@ -6,7 +6,8 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
-from tests.compat.harness import RELEASES, V0_1, V0_2, V0_3, V0_12, Release
+from tests.compat.harness import LATEST, Release
+from tests.compat.intended_changes import INTENDED_CHANGES
 
 ANY = "<any>"
 # Only the type is pinned for prose, and for values that depend on the machine, the clock or file sizes.
@@ -23,42 +24,16 @@ VOLATILE = re.compile(
     r"|(?P<uuid>\b[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}\b)"
     r"|(?P<hex>\b[0-9a-f]{8,32}\b)"
 )
-# Results that were wrong in a release, with their correct values. NSQ's /stats now counts as nsqd does.
-_NSQ_TOPIC = "[GET /stats?format=json&topic=log][body][topics][0]"
-# The positions of a keyed table were sorted by partition, instead of following its rows.
-_KEYED_POST = "POST /api/topics/typed/records?key=city&writer_id=loader&batch_id=1 arrow"
-_TABLE_POSITIONS = {
-    f"{path}[{row}][{field}]": value
-    for path, positions in {
-        "[push_table]": [(2, 0), (2, 1), (1, 0), (0, 0)],
-        f"[{_KEYED_POST}][body][positions]": [(0, 2), (1, 0), (1, 1), (0, 3)],
-        f"[{_KEYED_POST} (again)][body][positions]": [(0, 2), (1, 0), (1, 1), (0, 3)],
-    }.items()
-    for row, position in enumerate(positions)
-    for field, value in zip(("partition", "offset"), position, strict=True)
-}
-CORRECTIONS = {
-    V0_2: _TABLE_POSITIONS,
-    V0_1: {
-        **_TABLE_POSITIONS,
-        f"{_NSQ_TOPIC}[depth]": 0,
-        f"{_NSQ_TOPIC}[backend_depth]": 0,
-        f"{_NSQ_TOPIC}[channels][0][message_count]": 6,
-    },
-}
-
-
-# Up to 0.12.0, a new topic in a directory had no compression. These probes create topics, some on an older broker.
-_CREATE_TOPICS = ("cli", "embedded", "flight", "http", "remote")
-_DEFAULT_COMPRESSION = "<null or zstd>"
 
 
 @functools.cache
-def load(release: Release, name: str) -> Any:
-    text = (release.recorded / f"{name}.json").read_text(encoding="utf-8")
-    if release <= V0_12 and name in _CREATE_TOPICS:
-        text = text.replace('"compression": null', f'"compression": "{_DEFAULT_COMPRESSION}"')
-    return json.loads(text)
+def load(name: str, release: Release = LATEST) -> Any:
+    """Return a recording, with the values that have changed on purpose since."""
+    recording = json.loads((release.recorded / f"{name}.json").read_text(encoding="utf-8"))
+    for change in INTENDED_CHANGES:
+        if name in change.recordings:
+            change.apply(recording)
+    return recording
 
 
 def save(release: Release, name: str, entries: dict[str, Any]) -> None:
@@ -106,60 +81,25 @@ def pattern(first: Any, second: Any, key: str = "") -> Any:
     return type_of(first) if type_of(first) == type_of(second) else ANY
 
 
-def cursor_gained_topic_and_lineage(expected: Any, actual: Any, path: str) -> bool:
-    """Resuming from plain offsets could skip records after a failover, or in a recreated topic."""
-    if not path.endswith(("[next]", "[id]")) or not re.fullmatch(r"(<12 hex digits>=[\d:,]+@0;?)+", str(actual)):
-        return False
-    with_topics = actual.replace("@0", "")
-    offsets = with_topics.partition("=")[2]
-    of_subscriber = ",".join(f"{each}:0" for each in offsets.split(","))
-    return expected == (with_topics if "?topics=" in path else of_subscriber if "/subscribers/" in path else offsets)
-
-
-def relative_stream_opens_with_an_event(expected: Any, actual: Any, path: str) -> bool:
-    """Some clients ignore an ID without data, and lost records if they reconnected before their first event."""
-    match = re.fullmatch(r"\[(.*)\]\[0\]\[(event|data)\]", path)
-    if not match or re.search(r"Last-Event-ID|start=(?!latest|-)", match[1]):
-        return False
-    return expected is None and actual == {"event": "jjq-start", "data": ""}[match[2]]
-
-
-# Changes that clients could see, by the release that made them. They apply only to the recordings of earlier releases.
-# Do not add to them: put a new form in a new field, and a new event behind an option.
-EXCEPTIONS = {V0_3: (cursor_gained_topic_and_lineage, relative_stream_opens_with_an_event)}
-
-
-def differences(expected: Any, actual: Any, path: str = "", release: Release | None = None) -> Iterator[str]:
+def differences(expected: Any, actual: Any, path: str = "") -> Iterator[str]:
     """Describes each place where `actual` breaks the pattern. Objects may have additional keys."""
-    expected = CORRECTIONS.get(release, {}).get(path, expected)
-    if expected == _DEFAULT_COMPRESSION and actual in (None, "zstd"):
-        return
-    for changed_in, exceptions in EXCEPTIONS.items():
-        if release and release < changed_in and any(each(expected, actual, path) for each in exceptions):
-            return
     if isinstance(expected, dict) and isinstance(actual, dict):
         for key, value in expected.items():
             if key in actual:
-                yield from differences(value, actual[key], f"{path}[{key}]", release)
+                yield from differences(value, actual[key], f"{path}[{key}]")
             else:
                 yield f"{path}[{key}] is missing"
     elif isinstance(expected, list) and isinstance(actual, list) and len(expected) == len(actual):
         for index, pair in enumerate(zip(expected, actual, strict=True)):
-            yield from differences(*pair, f"{path}[{index}]", release)
+            yield from differences(*pair, f"{path}[{index}]")
     elif expected not in (ANY, type_of(actual)) and (expected != actual or type_of(expected) != type_of(actual)):
         yield f"{path} was {expected!r} and is now {actual!r}"
 
 
-def assert_compatible(name: str, actual: Any, *releases: Release) -> None:
-    """Compares an observation with the recordings of the given releases, or of all."""
-    for release in releases or RELEASES:
-        found = list(differences(load(release, name), json.loads(json.dumps(actual)), release=release))
-        assert not found, "\n".join([f"differences from recorded/{release}/{name}.json:", *found])
-
-
-def entries(name: str) -> list[Any]:
-    """Test parameters `release, key` for every entry of every release's recording."""
-    return [(release, key) for release in RELEASES for key in load(release, name)]
+def assert_compatible(name: str, actual: Any, release: Release = LATEST) -> None:
+    """Compares an observation with its recording."""
+    found = list(differences(load(name, release), json.loads(json.dumps(actual))))
+    assert not found, "\n".join([f"differences from recorded/{release}/{name}.json:", *found])
 
 
 def signature_breaks(old: dict[str, Any], new: dict[str, Any]) -> Iterator[str]:

@@ -49,7 +49,6 @@ def test_released_backup_is_restored_by_backing_it_up(directory):
 @pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("topic", ["log", "later"])
-@pytest.mark.rotated(V0_5)
 def test_restore_of_a_released_backup_does_not_cost_a_newer_backup_its_records(directory, topic):
     with jjq.open(directory / "unused", maintenance=False) as store:
         store.create_topic(topic, exist_ok=True).push(b"new")

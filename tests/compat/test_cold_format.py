@@ -1,4 +1,4 @@
-"""Store format 2, which has a cold store, keeps opening, and coexists with the first release."""
+"""Store format 2, which has a cold store, keeps opening."""
 
 from pathlib import Path
 
@@ -6,8 +6,8 @@ import pytest
 
 import jjq
 from jjq import recovery
-from tests.compat.harness import V0_1, V0_2, Release, broker, since
-from tests.support.cold import evict_everything, history, maintain, numbered, values
+from tests.compat.harness import V0_1, V0_2, Release, since
+from tests.support.cold import evict_everything, maintain, numbered, values
 from tests.support.stores import assert_intact
 
 
@@ -39,23 +39,3 @@ def test_reader_of_a_released_store_follows_its_first_eviction(tmp_path: Path) -
             evict_everything(store)
         assert not reader.topic("log").segments()[0].local
         assert values(reader.topic("log")) == before
-
-
-@pytest.mark.slow
-@pytest.mark.rotated(V0_1)
-def test_release_uses_a_store_until_it_has_a_cold_store_and_then_needs_a_broker(tmp_path: Path) -> None:
-    path = tmp_path / "store"
-    program = """import jjq, sys
-with getattr(jjq, sys.argv[1])(sys.argv[2]) as store:
-    topic = store.topic("t")
-    print(store.maintain().errors, store.verify().ok, topic.segments()[0].state, len(topic.read().read_all()))"""
-    with jjq.open(path, maintenance=False) as store:
-        history(store)
-        maintain(store)
-        assert V0_1.python("-c", program, "open", path) == "[] True sealed 30\n"
-        store.set_cold_store(tmp_path / "bucket")
-        assert maintain(store).evicted == 3
-    with pytest.raises(AssertionError, match="format 2"):
-        V0_1.python("-m", "jjq", "repair", "--store", path)
-    with broker(path, "--no-http") as addresses:
-        assert V0_1.python("-c", program, "connect", addresses["flight"]) == "[] True sealed 30\n"

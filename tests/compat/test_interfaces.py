@@ -1,4 +1,4 @@
-"""Scripts, HTTP clients, Flight clients and Spark jobs written against a release keep working."""
+"""Scripts, HTTP clients, Flight clients and Spark jobs written against the last release keep working."""
 
 import json
 import os
@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import jjq
-from tests.compat.harness import LATEST, RELEASES, ROOT, Release, run_python
+from tests.compat.harness import ROOT, run_python
 from tests.compat.probes import cli, flight, http, streams
 from tests.compat.recordings import assert_compatible, load
 
@@ -21,10 +21,9 @@ def test_console_script() -> None:
     assert run_python("-c", program, "--version") == f"jjq {jjq.__version__}\n"
 
 
-@pytest.mark.parametrize("command", load(LATEST, "cli_flags"))
+@pytest.mark.parametrize("command", load("cli_flags"))
 def test_cli_command_has_its_flags(command: str) -> None:
-    released = {flag for release in RELEASES for flag in load(release, "cli_flags").get(command, ())}
-    assert released - set(cli.flags_in_help(command)) == set()
+    assert set(load("cli_flags")[command]) - set(cli.flags_in_help(command)) == set()
 
 
 @pytest.mark.slow
@@ -60,11 +59,9 @@ def test_plain_flight_client(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", RELEASES, ids=str)
-@pytest.mark.rotated
-def test_spark_options_and_checkpoint_offsets(tmp_path: Path, release: Release) -> None:
+def test_spark_options(tmp_path: Path) -> None:
     if shutil.which("openssl") is None:
         stop = pytest.fail if os.environ.get("CI") == "true" else pytest.skip
         stop("the TLS options need openssl; run `apt-get install openssl`")
-    found = json.loads(run_python("-m", "tests.compat.probes.connector", tmp_path, release))
-    assert_compatible("spark_options", found, release)
+    found = json.loads(run_python("-m", "tests.compat.probes.connector", tmp_path))
+    assert_compatible("spark_options", found)

@@ -1,4 +1,4 @@
-"""Shared format 2: its adoption, its fixture, and released versions beside it."""
+"""Shared format 2: its adoption and its fixture."""
 
 import json
 
@@ -7,25 +7,12 @@ import pytest
 
 import jjq
 from jjq import migration
-from tests.compat.harness import V0_2, V0_3, V0_4, broker, run_cli, run_python, since
+from tests.compat.harness import V0_2, V0_4, run_cli, since
 
 pytestmark = pytest.mark.slow
 
 BEFORE_PACKS = [each for each in since(V0_2) if each < V0_4]
 IDS = pa.table({"id": range(100)})
-OPEN = "import jjq, sys\ntry: jjq.open(sys.argv[1])\nexcept jjq.StoreFormat as error: print(error)"
-CLIENT = """
-import sys, jjq, pyarrow as pa
-store = jjq.connect(sys.argv[1])
-store.see_cold_store()
-topic = store.topic("t")
-if sys.argv[2] == "write":
-    with store.stage() as stage:
-        stage.write(topic, pa.table({"id": range(100)}), key="id")
-        store.commit([jjq.StagedFile.from_json(each.to_json()) for each in stage.finish()])
-slices = [each for number, span in enumerate(topic.offsets()) for each in topic.plan(number, 0, span.end)]
-print(sum(bool(each.cold_url) for each in slices), sum(sum(each["id"].to_pylist()) for each in store.read_slices(slices)))
-"""
 
 
 def write(store, topic):
@@ -43,8 +30,7 @@ def packs_in(bucket):
 
 
 @pytest.mark.parametrize("release", BEFORE_PACKS, ids=str)
-@pytest.mark.rotated
-def test_only_the_command_adopts_packs_and_then_releases_refuse(release, tmp_path, database, bucket):
+def test_only_the_command_adopts_packs(release, tmp_path, database, bucket):
     url = release.restore("shared_store", tmp_path, database, bucket)
     with jjq.open(url, maintenance=False) as store:
         topic = store.create_topic("t", partitions=4, schema=IDS.schema)
@@ -58,37 +44,11 @@ def test_only_the_command_adopts_packs_and_then_releases_refuse(release, tmp_pat
         assert len(packs_in(bucket)) == 1
         assert ids(topic) == sorted([*range(100)] * 2)
         assert store.verify().problems == []
-    assert "format 2" in release.python("-c", OPEN, url)
 
 
 def test_a_directory_is_not_upgraded(tmp_path):
     with pytest.raises(jjq.InvalidArgument):
         migration.upgrade(tmp_path)
-
-
-@pytest.mark.exhaustive
-def test_the_upgrade_waits_for_released_brokers_and_stops_released_writers(database, bucket):
-    url = database.url
-    V0_3.python("-c", "import jjq, sys; jjq.open(sys.argv[1], data=sys.argv[2]).close()", url, bucket.url)
-    with broker(url, "--no-http", release=V0_3) as old, jjq.connect(old["flight"]) as client:
-        with pytest.raises(jjq.InvalidArgument):
-            migration.upgrade(url)
-        assert client.create_topic("t").push(b"a").offset == 0
-        database.sql("UPDATE jjq.store SET format = 2")
-        with pytest.raises(jjq.StoreFormat):
-            client.topic("t").push(b"b")
-
-
-@pytest.mark.rotated
-@pytest.mark.parametrize("release", BEFORE_PACKS, ids=str)
-def test_released_clients_use_packs_through_a_broker(release, database, bucket):
-    with jjq.open(database.url, data=bucket.url, maintenance=False) as store:
-        store.create_topic("t", partitions=4, schema=IDS.schema)
-    with broker(database.url, "--no-http") as addresses:
-        for count in (1, 2):
-            assert release.python("-c", CLIENT, addresses["flight"], "write") == f"0 {4950 * count}\n"
-        assert len(packs_in(bucket)) == count
-        assert run_python("-c", CLIENT, addresses["flight"], "read") == f"{4 * count} {4950 * count}\n"
 
 
 @pytest.mark.parametrize("release", since(V0_4), ids=str)

@@ -3,10 +3,13 @@
 import pytest
 
 import jjq
-from tests.compat.harness import V0_16, run_python, since
+from pyspark_jjq.write.partition_columns import partition_columns
+from pyspark_jjq.write.stream_targets import find_stream_partitioning
+from tests.compat.harness import V0_16, V0_17, run_python, since
 from tests.support.stores import assert_intact
 
-pytestmark = pytest.mark.parametrize("release", since(V0_16), ids=str)
+since_0_16 = pytest.mark.parametrize("release", since(V0_16), ids=str)
+since_0_17 = pytest.mark.parametrize("release", since(V0_17), ids=str)
 
 
 def run_jobs(*jobs):
@@ -25,11 +28,13 @@ def forget_last_commit(directory):
     (directory / "checkpoint/commits/1").unlink()
 
 
+@since_0_16
 @pytest.mark.parametrize("stream", ["by_day", "unpartitioned", "unregistered"])
 def test_table_has_the_streams_rows(release, tmp_path, stream):
     assert read_numbers(release.unpack("partition_by_checkpoints", tmp_path) / stream) == list(range(8))
 
 
+@since_0_16
 @pytest.mark.spark
 @pytest.mark.usefixtures("tuned_spark")
 @pytest.mark.sampled(2, each="stream")
@@ -57,6 +62,7 @@ def test_stream_resumes_before_and_after_a_backfill(release, tmp_path, stream, b
     assert read_numbers(resumed_then_backfilled) == resumed_first
 
 
+@since_0_16
 @pytest.mark.spark
 @pytest.mark.usefixtures("tuned_spark")
 @pytest.mark.sampled(1)
@@ -67,3 +73,25 @@ def test_backfill_is_refused_until_a_stream_without_register_has_resumed_with_it
     assert "InvalidArgument" in output
     assert read_numbers(refused) == list(range(8))
     assert read_numbers(resumed) == [0, 1, 3, 4, 5, 6, 7, 8, 9]
+
+
+@since_0_17
+def test_stream_keeps_a_partition_column_that_its_table_lacks(release, tmp_path):
+    directory = release.unpack("further_column_checkpoint", tmp_path)
+    assert read_numbers(directory) == list(range(8))
+    with jjq.open(directory / "store", maintenance=False) as store:
+        table = store.topic("sink")
+        assert partition_columns(table) == [("day", None)]
+        assert find_stream_partitioning(store, table) == ([("day", None), ("ts", None)], False)
+
+
+@since_0_17
+@pytest.mark.spark
+@pytest.mark.usefixtures("tuned_spark")
+@pytest.mark.sampled(1)
+def test_backfill_must_name_the_streams_further_column(release, tmp_path):
+    directory = release.unpack("further_column_checkpoint", tmp_path / "job")
+    forget_last_commit(directory)
+    output = run_jobs(("refused_backfill", directory), ("named_backfill", directory), ("further_column", directory))
+    assert "InvalidArgument" in output
+    assert read_numbers(directory) == [0, 1, 2, 4, 5, 6, 7, 8, 9, 30]

@@ -3,7 +3,6 @@
 import pytest
 
 import jjq
-from pyspark_jjq.stream_partitioning import STREAM_COLUMNS_OPTION
 from pyspark_jjq.write.partition_columns import partition_columns
 from tests.compat.harness import V0_14, run_python, since
 from tests.support.stores import assert_intact
@@ -22,14 +21,6 @@ def test_tables_keep_their_partition_columns(release, tmp_path):
         assert partition_columns(store.topic("by_time")) == [("ts", "day")]
         assert numbers(store, "by_time") == list(range(8))
     assert_intact(location)
-
-
-@pytest.mark.slow
-@pytest.mark.rotated
-def test_release_on_a_connect_server_accepts_the_option_of_a_newer_clients_stream(release, tmp_path):
-    options = {"path": str(tmp_path), "topic": "sales", STREAM_COLUMNS_OPTION: '["day"]'}
-    program = f"from pyspark_jjq.options.parse import parse_sink; print(parse_sink({options!r}).topic)"
-    assert release.python("-c", program).split() == ["sales"]
 
 
 @pytest.mark.spark

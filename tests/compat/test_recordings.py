@@ -4,9 +4,10 @@ from typing import Any
 
 import pytest
 
-from tests.compat.harness import V0_2, V0_3
+from tests.compat.harness import ROOT
+from tests.compat.intended_changes import INTENDED_CHANGES, IntendedChange
 from tests.compat.probes.names import parameters
-from tests.compat.recordings import differences, forms, load, pattern, signature_breaks
+from tests.compat.recordings import differences, forms, pattern, signature_breaks
 
 RESPONSE = {"id": "a", "message": "text", "rows": [{"offset": 1}]}
 
@@ -64,18 +65,16 @@ def test_form_comparison(released: str, now: str, compatible: bool) -> None:
     assert any(differences(expected, forms({"id": now}))) != compatible
 
 
-@pytest.mark.parametrize("start", ["earliest", "latest"])
-def test_exceptions_cover_only_the_changes_that_were_made(start: str) -> None:
-    name = f"/api/topics/log/stream?start={start}"
-    old, new = (load(release, "streams")[name] for release in (V0_2, V0_3))
-    opening, record, *rest = new
+def test_intended_change_replaces_only_the_value_that_it_names() -> None:
+    recording = {"counts": [4, 4]}
+    change = IntendedChange("step", ("embedded",), ("counts", 1), released_value=4, new_value=1)
+    change.apply(recording)
+    assert recording == {"counts": [4, 1]}
+    with pytest.raises(ValueError, match="counts"):
+        change.apply(recording)
 
-    def breaks(expected: Any, actual: Any, release: Any) -> bool:
-        return any(differences(expected, actual, f"[{name}]", release))
 
-    assert not breaks(old, new, V0_2)
-    assert breaks(old, new, V0_3)
-    assert breaks(old, [opening, record | {"event": "record"}, *rest], V0_2)
-    assert breaks(old, [opening, record | {"id": record["id"] + "#1"}, *rest], V0_2)
-    assert breaks(old, [opening, opening, record, *rest], V0_2)
-    assert breaks(old, [opening | {"event": "jjq-start", "data": ""}, record, *rest], V0_2) == (start == "earliest")
+def test_each_intended_change_has_its_upgrade_step_in_the_changelog() -> None:
+    changelog = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
+    open_section = " ".join(changelog.split("\n## ")[1].split())
+    assert [change.upgrade_step for change in INTENDED_CHANGES if change.upgrade_step not in open_section] == []

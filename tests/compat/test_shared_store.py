@@ -1,4 +1,4 @@
-"""A shared store from a release keeps opening, and the release keeps working beside this checkout."""
+"""A shared store from a release keeps opening."""
 
 import json
 
@@ -8,7 +8,7 @@ import pytest
 import jjq
 from tests.compat.harness import V0_2, broker, run_python, since
 from tests.compat.recordings import assert_compatible
-from tests.support.shared import LARGE, values, wait_until
+from tests.support.shared import LARGE, values
 
 pytestmark = pytest.mark.slow
 
@@ -81,49 +81,4 @@ def test_a_recorded_token_keeps_its_rights(recorded, tmp_path):
 
 def test_commands_and_spark_options(tmp_path, database, bucket):
     found = json.loads(run_python("-m", "tests.compat.probes.shared", tmp_path, database.url, bucket.url))
-    assert_compatible("shared", found, *since(V0_2))
-
-
-@pytest.mark.rotated
-def test_released_broker_and_program_work_beside_current_ones(release, database, bucket):
-    url = database.url
-    release.python("-c", "import jjq, sys; jjq.open(sys.argv[1], data=sys.argv[2]).close()", url, bucket.url)
-    with (
-        broker(url, "--no-http", release=release) as old_broker,
-        broker(url, "--no-http") as new_broker,
-        jjq.connect(old_broker["flight"]) as old,
-        jjq.connect(new_broker["flight"]) as new,
-    ):
-        old.create_topic("t", segment_rows=2)
-        new.create_topic("typed", partitions=4, schema={"id": int})
-        pushed = [b"a", b"b", LARGE, LARGE + b"!", b"c", b"d"]
-        for offset, value in enumerate(pushed):
-            assert (old, new)[offset % 2].topic("t").push(value).offset == offset
-        for batch, (first, second) in enumerate([(old, new), (new, old)]):
-            rows = pa.table({"id": range(batch * 8, batch * 8 + 8)})
-            for store in (first, second):
-                result = store.topic("typed").push_table(rows, key="id", writer_id="w", batch_id=batch)
-                assert result.duplicate == (store is second)
-            with first.create_subscriber("t", "reader", exist_ok=True) as subscriber:
-                assert subscriber.pop().offset == batch
-            with first.channel("t", "workers", create=True) as channel:
-                (delivery,) = channel.receive()
-                assert delivery.record.offset == batch
-                delivery.ack()
-            assert first.maintain().errors == []
-        for store in (old, new):
-            assert values(store.topic("t")) == pushed
-            assert sorted(store.topic("typed").read().read_all()["id"].to_pylist()) == list(range(16))
-            assert {each.flight for each in store.brokers()} == {old_broker["flight"], new_broker["flight"]}
-            assert store.verify().problems == []
-        for first, limit in ((old, 2), (new, 1)):  # the totals follow the changes of either version
-            start = first.topic("t").offsets()[0].start
-            first.alter_topic("t", retention_segments=limit)
-            wait_until(lambda store=first: not store.maintain().busy)  # both brokers also run it in the background
-            assert first.topic("t").offsets()[0].start > start
-            for part in ("records", "bytes", "segments"):
-                assert [each[part] for each in new.stats()["topics"]] == [each[part] for each in old.stats()["topics"]]
-        program = "import jjq, sys\nwith jjq.connect(sys.argv[1]) as store: print(len(store.brokers()))"
-        assert release.python("-c", program, new_broker["flight"]) == "2\n"
-    program = "import jjq, sys\nwith jjq.open(sys.argv[1]) as store: print(store.topic('t').push(b'e').offset)"
-    assert release.python("-c", program, url) == "6\n"
+    assert_compatible("shared", found)

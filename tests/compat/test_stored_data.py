@@ -8,9 +8,10 @@ import pytest
 
 import jjq
 from tests.compat.harness import RELEASES, V0_3, V0_4, V0_5, V0_6, V0_7, Release, broker, run_cli, run_python, since
-from tests.compat.probes import http
+from tests.compat.probes import connector, http
 from tests.compat.probes.store import observe
 from tests.compat.recordings import assert_compatible
+from tests.support.readers import close_stores
 from tests.support.tiers import by_tier
 
 LOG_VALUES = [b"\xff%d" % number for number in range(9)]
@@ -91,6 +92,21 @@ def numbers(directory: Path, topic: str) -> list[int]:
     with jjq.open(directory / "store", maintenance=False) as store:
         assert store.verify().problems == []
         return sorted(column(store, topic, "number"))
+
+
+def test_reader_repeats_a_micro_batch_and_reads_on_from_released_offsets(tmp_path: Path, release: Release) -> None:
+    logs = (release.unpack("checkpoint", tmp_path) / "checkpoint/offsets").glob("[0-9]")
+    first_end, last_end = (json.loads(path.read_text().splitlines()[-1]) for path in sorted(logs))
+    source = connector.source("subscribe=source startingOffsets=earliest", path=tmp_path / "store")
+    try:
+        reader = source.streamReader(source.schema())
+        assert connector.rows(reader, reader.partitions(first_end, last_end)) == [{"number": n} for n in range(4, 8)]
+        end, new_rows = connector.micro_batch(reader, last_end)
+        assert new_rows == [{"number": 8}, {"number": 9}]
+        assert end["topics"]["source"] == last_end["topics"]["source"] | {"0": [5, 0], "1": [5, 0]}
+        assert connector.micro_batch(reader, end) == (end, [])
+    finally:
+        close_stores()
 
 
 @pytest.mark.spark

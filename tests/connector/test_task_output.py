@@ -5,8 +5,6 @@ import pytest
 
 import jjq
 from pyspark_jjq.write import task_output, writer
-from tests.compat import harness
-from tests.support import readers
 from tests.support.writers import LATE_TASK, micro_batch, run_tasks, sink
 
 SCHEMA = {"id": int, "name": str}
@@ -91,20 +89,6 @@ def test_a_failed_commit_leaves_no_file(store):
         micro_batch(sink(store, writerId="w"), [typed(40)], query="another")
     assert len(list(store.path.rglob("*.arrow"))) == 1
     assert by_partition(topic, "id") == {0: list(range(40))}
-
-
-@pytest.mark.slow
-@pytest.mark.rotated(harness.V0_2)
-def test_a_released_broker_takes_merged_rows(tmp_path):
-    with harness.broker(tmp_path, release=harness.V0_2) as ready, jjq.connect(ready["flight"]) as remote:
-        source = sink({"broker": ready["flight"]}, partitions=3)
-        try:
-            micro_batch(source, [typed(40 * task) for task in range(6)])
-        finally:
-            readers.close_stores()
-        topic = remote.topic("t")
-        assert by_partition(topic, "id") == {p: [i for i in range(240) if i // 40 % 3 == p] for p in range(3)}
-        assert [len(topic.segments(p)) for p in range(3)] == [1, 1, 1]
 
 
 def test_the_driver_receives_a_bounded_amount():

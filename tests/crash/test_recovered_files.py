@@ -83,7 +83,6 @@ def test_recovery_from_an_outdated_catalog_keeps_the_later_records(written, tmp_
 
 @pytest.mark.slow
 @pytest.mark.parametrize("state", ["active", "rolled"])
-@pytest.mark.rotated(V0_8)
 def test_repair_corrects_the_times_that_an_older_recovery_indexed(written, tmp_path, monkeypatch, state):
     V0_8.python("-c", f"import jjq; jjq.open({str(tmp_path / 'store')!r}, maintenance=False).topic('t').offsets()")
     monkeypatch.undo()

@@ -159,8 +159,7 @@ def test_feature_that_forbids_an_overwrite_is_not_reported_as_a_conflict(store, 
 
 
 @pytest.mark.slow
-@pytest.mark.rotated(V0_12)
-def test_this_release_and_0_12_take_turns_updating_a_copy(store, tmp_path):
+def test_copy_that_0_12_wrote_is_updated(store, tmp_path):
     copies = [
         (name, str(tmp_path / f"{name}-{column}"), column) for name in ("log", "keyed") for column in (None, "day")
     ]
@@ -171,14 +170,14 @@ def test_this_release_and_0_12_take_turns_updating_a_copy(store, tmp_path):
     schema = {"id": int, "day": int, "tags": "map<string, list<timestamp>>"}
     log = store.create_topic("log", schema=schema)
     keyed = store.create_topic("keyed", schema=schema, key="id")
-    for turn in range(4):
+    for turn in range(2):
         rows = [{"id": turn + n, "day": turn, "tags": {"a": [datetime(2026, 1, 1, tzinfo=UTC)]}} for n in range(3)]
         log.push_many(rows)
         log.trim(-4)
         keyed.push_many(rows)
-        if turn % 2 == 0:
+        if turn == 0:
             V0_12.python("-c", program)
         for name, lake, _ in copies:
-            result = store.export_delta(name, lake, grace_hours=0 if turn == 3 else None)
-            assert result.action == ("rewrite" if turn % 2 else "none")
+            result = store.export_delta(name, lake, grace_hours=0 if turn == 1 else None)
+            assert result.action == ("rewrite" if turn == 1 else "none")
             assert_equal(store, lake, name)

@@ -93,7 +93,6 @@ def test_numbers_jump_after_a_failover(shared):
 
 
 @pytest.mark.slow
-@pytest.mark.rotated(V0_7)
 def test_versions_cover_an_older_release_and_continue_after_a_migration(tmp_path, database):
     def load(location, n, where):
         V0_7.python("-c", f"import jjq; jjq.open({str(location)!r}).overwrite_topic('t', {rows(n)}, {where!r})")

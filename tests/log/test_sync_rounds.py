@@ -19,7 +19,6 @@ from jjq.directory.log import multi_partition, partition, rolling, rounds
 from jjq.format.requests import Append
 from jjq.format.sequences import ProducerSequence
 from jjq.system import descriptors, files, platform, syncs
-from tests.compat.harness import V0_8
 from tests.support.signals import Interrupting
 from tests.support.stores import open_files_under
 from tests.support.sync_rounds import connected, failing_sync, linux, open_file_limit, store, waits
@@ -297,23 +296,6 @@ def test_a_wide_push_completes_after_a_fork_and_at_exit(store, ending):
     topic = store.create_topic("t", partitions=8)
     subprocess.run([sys.executable, "-c", WRITER + ending, store.context.location], check=True, timeout=60)
     assert sum(ends(topic)) == 2000
-
-
-@pytest.mark.slow
-@pytest.mark.rotated(V0_8)
-def test_a_writer_of_release_0_8_writes_at_the_same_time(store):
-    topic = store.create_topic("t", partitions=8, segment_bytes=64 << 10)
-    program = WRITER + "for number in range(40): topic.push_many(keys, keys=keys, atomic=number % 5 == 0)"
-    count = 0
-    with ThreadPoolExecutor(1) as pool:
-        old = pool.submit(V0_8.python, "-c", program, store.context.location)
-        while not sum(ends(topic)) and not old.done():
-            time.sleep(0.01)
-        while not old.done():
-            (push if (count := count + 1) % 5 else commit)(topic)
-        old.result()
-    assert count
-    assert sorted(values(topic)) == sorted(KEYS * (41 + count))
 
 
 @linux

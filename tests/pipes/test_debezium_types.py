@@ -120,20 +120,13 @@ def test_finer_unit_smaller_range_and_snapshot_need_no_consent(store, reader, ca
 
 
 @pytest.mark.slow
-@pytest.mark.rotated(V0_6)
 def test_pipe_from_a_release_without_saved_types_warns_of_rounding(tmp_path, caplog):
-    def run_release():
-        V0_6.python("-c", f"import jjq; assert not jjq.open({str(tmp_path / 'old')!r}).run_pipes()[0].problem")
-
     with jjq.open(tmp_path / "old", maintenance=False) as store:
         table, output = mysql_table(store), Pipe(store)
         send(table, 1, decimal(10, 4), unscaled(12567))
-        run_release()
+        V0_6.python("-c", f"import jjq; assert not jjq.open({str(tmp_path / 'old')!r}).run_pipes()[0].problem")
         send(table, 2, decimal(10, 2), unscaled(200))
         assert (len(output.rows()), len(caplog.messages)) == (2, 1)
-        send(table, 3, decimal(10, 2), unscaled(300))
-        run_release()
-        assert store.pipe("orders").rows == 3
 
 
 # The type and value in the event, the type for a pipe and for the job, and the stored value.

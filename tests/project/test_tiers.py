@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.compat.harness import LATEST, RELEASES
 from tests.support import durations
 from tests.support.tiers import commit_seed
 
@@ -71,34 +70,6 @@ def collect(directory: Path, *arguments: str) -> dict[str, list[str]]:
 )
 def test_selection(tmp_path: Path, arguments: list[str], counts: dict[str, int]) -> None:
     assert {name: len(cases) for name, cases in collect(tmp_path, *arguments).items()} == counts
-
-
-RELEASED_SUITE = """
-import pytest
-from tests.compat.harness import RELEASES, V0_3
-
-@pytest.mark.parametrize("release", RELEASES, ids=str)
-def test_stored(release): ...
-@pytest.mark.rotated
-@pytest.mark.parametrize("release", RELEASES, ids=str)
-def test_client(release): ...
-@pytest.mark.rotated(V0_3)
-def test_mixed(): ...
-"""
-
-
-def test_old_code_runs_for_three_releases_and_stored_data_opens_for_all(tmp_path: Path) -> None:
-    (tmp_path / "test_released.py").write_text(RELEASED_SUITE)
-    every_release = [str(release) for release in RELEASES]
-
-    core = collect(tmp_path, "test_released.py", "--core")
-    assert core == {"stored": every_release, "client": ["0.1.0", str(LATEST)]}
-    rest = collect(tmp_path, "test_released.py", "--rest", "--sample-seed=0")
-    assert rest == {"client": ["0.2.0"]}
-    rest = collect(tmp_path, "test_released.py", "--rest", "--sample-seed=1")
-    assert rest == {"client": ["0.3.0"], "mixed": [""]}
-    full = collect(tmp_path, "test_released.py", "--all")
-    assert full == {"stored": every_release, "client": every_release, "mixed": [""]}
 
 
 def test_core_and_rest_together_cover_the_extended_tier(tmp_path: Path) -> None:

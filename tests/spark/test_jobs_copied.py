@@ -1,10 +1,7 @@
-"""Copies of each release's example jobs run on the current jjq."""
+"""Copies of the last release's example jobs run on the current jjq."""
 
 import json
 
-import pytest
-
-from tests.compat.harness import RELEASES
 from tests.support.copied_jobs import copied_jobs
 from tests.support.debezium import INT, Table, current
 from tests.support.example_jobs import read
@@ -16,14 +13,12 @@ FLIGHTS = """flight,carrier,at
 """
 
 
-@pytest.mark.sampled(1)
-@pytest.mark.parametrize("release", RELEASES, ids=str)
-def test_jobs_of_a_release_write_the_right_rows(spark, store, tmp_path, release):
+def test_jobs_of_the_last_release_write_the_right_rows(spark, store, tmp_path):
     files = tmp_path / "files"
     files.mkdir()
     (files / "flights.csv").write_text(FLIGHTS)
 
-    with copied_jobs(release, tmp_path) as modules:
+    with copied_jobs(tmp_path) as modules:
 
         def stream(name, *words):
             modules[name].main([f"--store={store.path}", f"--checkpoint={tmp_path / name}", *words], spark)
@@ -45,7 +40,6 @@ def test_jobs_of_a_release_write_the_right_rows(spark, store, tmp_path, release)
         )
         assert read(store, "again")["flight"].to_pylist() == [2, 3]
 
-        if "cdc" in modules:
-            Table(store.create_topic("events"), {"id": INT}).insert(id=1)
-            stream("cdc", "--topic=events", "--output=orders")
-            assert current(store) == [(1,)]
+        Table(store.create_topic("events"), {"id": INT}).insert(id=1)
+        stream("cdc", "--topic=events", "--output=orders")
+        assert current(store) == [(1,)]

@@ -1,4 +1,4 @@
-"""Imports a release's example jobs beside the current jjq, as a user who has copied them does."""
+"""Imports the last release's example jobs beside the current jjq, as a user who has copied them does."""
 
 import contextlib
 import importlib
@@ -9,14 +9,14 @@ from types import ModuleType
 
 import pytest
 
-from tests.compat.harness import Release
+from tests.compat.harness import LATEST
 
 
 @contextlib.contextmanager
-def copied_jobs(release: Release, directory: Path) -> Iterator[dict[str, ModuleType]]:
+def copied_jobs(directory: Path) -> Iterator[dict[str, ModuleType]]:
     """Yield the modules of the release's `spark_jobs` by name. They replace the current ones meanwhile."""
-    with release.needing_git():
-        release.extract(directory, "spark_jobs")
+    with LATEST.needing_git():
+        LATEST.extract(directory, "spark_jobs")
     folder = directory / "spark_jobs"
     current_modules = _unload_jobs()
     package = ModuleType("spark_jobs")

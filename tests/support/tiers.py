@@ -8,9 +8,6 @@
 | `exhaustive`, `soak` |          |          |              | runs       |
 | `sampled(n, fast=m)` | m cases  | m cases  | n cases      | every case |
 
-A test marked `rotated` runs a release's code. It is selected for the first and the latest release, and from `--extended` on
-for one more, which the seed chooses. `--all` and `-m rotated` select every release.
-
 `./run test` selects `--core`, and pytest's own default is `--extended`. `--rest` is `--extended` without the tests that
 `--core` runs in the same way. `--part` selects one of `PARTS`. The cases in `tests/costly.txt` run from `--extended` on.
 
@@ -32,7 +29,6 @@ from typing import Any, TypeVar
 
 import pytest
 
-from tests.compat.harness import LATEST, RELEASES, Release, rotating_release
 from tests.support.durations import PINNED, Recorder, Table, costly_cases, is_pinned
 from tests.support.scaling import SCALING, scaled_names
 
@@ -47,7 +43,6 @@ EXCLUDED_MARKERS = {
 SHARED_SAMPLE = 0.1
 REMOTE_SAMPLE = 0.5
 NORMAL_EXIT_SAMPLE = 0.25
-ALWAYS_RUN = (RELEASES[0], LATEST)
 FAILED_RUN = "tiers/failed_run"  # a key in pytest's cache
 # A test belongs to the first part that has a prefix of its path below `tests/`.
 PARTS = {
@@ -186,7 +181,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     failed = config.cache.get("cache/lastfailed", {}) if config.getoption("lf", False) else {}
     listed = set() if config.option.record_durations else costly_cases(config.rootpath)
     costly: set[pytest.Item] = set()
-    runnable = _runnable_releases(config)
     for item in items:
         if config.option.record_durations and is_pinned(item):
             item.user_properties.append(PINNED)
@@ -194,9 +188,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             continue
         markers = {marker.name for marker in item.iter_markers()}
         is_core = "core" in markers or not markers & EXCLUDED_MARKERS["core"]
-        release = _release_run_by(item)
-        if release not in (None, *ALWAYS_RUN):
-            is_core = False
         if _tier == "core" and is_core:
             markers -= {"slow", "spark"}
         if config.option.rest and is_core and not _varies_by_tier(item, markers):
@@ -205,7 +196,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             # pytest would run every test if the failed ones are gone. A file is listed if its import failed.
             (failed and item.nodeid.partition("::")[0] not in failed)
             or markers & excluded
-            or release not in (None, *runnable)
             or part_of(item.nodeid) not in (config.option.part or PARTS)
         ):
             dropped.add(item)
@@ -224,25 +214,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     dropped = dropped | costly if is_quick() else dropped - costly
     config.hook.pytest_deselected(items=[item for item in items if item in dropped])
     items[:] = [item for item in items if item not in dropped]
-
-
-def _runnable_releases(config: pytest.Config) -> tuple[Release, ...]:
-    """Return the releases whose `rotated` tests this run selects."""
-    if _tier == "all" or "rotated" in config.option.markexpr:
-        return RELEASES
-    if is_quick():
-        return ALWAYS_RUN
-    return (*ALWAYS_RUN, rotating_release(_seed))
-
-
-def _release_run_by(item: pytest.Item) -> Release | None:
-    """Return the release that the test's `rotated` marker names, which by default is its parameter `release`."""
-    marker = item.get_closest_marker("rotated")
-    if marker is None:
-        return None
-    if marker.args:
-        return marker.args[0]
-    return item.callspec.params["release"]
 
 
 def _varies_by_tier(item: pytest.Item, markers: set[str]) -> bool:

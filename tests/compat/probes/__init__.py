@@ -1,1 +1,1 @@
-"""Programs that run unchanged on the release and on this checkout, and report what they observe."""
+"""Programs that run unchanged on the last release and on this checkout, and report what they observe."""

@@ -10,7 +10,7 @@ from typing import Any
 import pyarrow.parquet as pq
 
 import jjq
-from tests.compat.harness import LATEST, V0_1, Release, Result, broker, run_cli, script
+from tests.compat.harness import Result, broker, run_cli, script
 from tests.compat.probes.library import TABLE
 from tests.compat.recordings import shape
 
@@ -28,16 +28,13 @@ def flags_in_help(command: str) -> list[str]:
     return sorted(set(re.findall(r"(?<![\w-])--?[a-zA-Z][\w-]*", " ".join(entries))))
 
 
-def flags(_: Path, release: Release) -> dict[str, list[str]]:
+def flags(_: Path) -> dict[str, list[str]]:
     """Lists the commands from the release's parser. Only the recorder calls this."""
-    from jjq.cli import commands as module
-
-    def children(parser: Any) -> dict[str, Any]:
-        return parser._commands() if release == V0_1 else getattr(parser, "commands", {})
+    from jjq.cli.commands import root
 
     commands = [""]
-    for name, parser in children(module.build_parser() if release == V0_1 else module.root).items():
-        commands += [name, *(f"{name} {each}" for each in children(parser))]
+    for name, parser in root.commands.items():
+        commands += [name, *(f"{name} {subcommand}" for subcommand in getattr(parser, "commands", {}))]
     return {command: flags_in_help(command) for command in commands}
 
 
@@ -68,20 +65,20 @@ def first_segment(topic: str) -> jjq.SegmentInfo:
         return store.topic(topic).segments()[0]
 
 
-def load_tests(directory: Path, _: Release = LATEST) -> dict[str, Any]:
+def load_tests(directory: Path) -> dict[str, Any]:
     lines = ["check --seconds 1 --producers 1 --consumers 1 --no-kills --json", "bench --size 100 --seconds 0.1 --json"]
     with contextlib.chdir(directory):
         return {line: outcome(line.split(), run_cli(line.split())) for line in lines}
 
 
-def observe(directory: Path, release: Release = LATEST) -> dict[str, Any]:
+def observe(directory: Path) -> dict[str, Any]:
     found = {}
     with broker(directory / "served", "--no-http") as addresses, contextlib.chdir(directory):
         found["serve --json"] = addresses
         Path("rows.csv").write_text("city,number\nOslo,1\nLima,2\n")
         Path("jjq.toml").write_text('tokens = "other.json"\n')
         pq.write_table(TABLE, "rows.parquet")
-        for line in script(COMMANDS, release):
+        for line in script(COMMANDS):
             command, _, stdin = re.sub(r"\bBROKER\b", addresses["flight"], line).partition(" <<< ")
             words = [first_segment("log").id if word == "SEGMENT" else word for word in shlex.split(command)]
             words = [str(directory / "bucket") if word == "BUCKET" else word for word in words]

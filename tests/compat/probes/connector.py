@@ -16,7 +16,7 @@ from pyspark.sql.pandas.types import from_arrow_schema
 
 import jjq
 from pyspark_jjq import DefaultSource
-from tests.compat.harness import V0_2, V0_3, V0_4, V0_5, V0_6, Release, broker, release_named, run_cli
+from tests.compat.harness import LATEST, broker, run_cli
 from tests.compat.probes.library import TABLE, plain
 
 BATCH_READS = [
@@ -69,17 +69,6 @@ def write(data: DefaultSource, table: pa.Table = TABLE, overwrite: bool = False)
 def micro_batch(reader: Any, start: dict[str, Any]) -> tuple[dict[str, Any], list[Any]]:
     end = json.loads(json.dumps(reader.latestOffset(start, reader.getDefaultReadLimit())))
     return end, rows(reader, reader.partitions(start, end))
-
-
-def resume(directory: Path, release: Release) -> dict[str, Any]:
-    """Reads on from the offsets in the checkpoint fixture."""
-    logs = (release.unpack("checkpoint", directory) / "checkpoint/offsets").glob("[0-9]")
-    first, last = (json.loads(path.read_text().splitlines()[-1]) for path in sorted(logs))
-    data = source("subscribe=source startingOffsets=earliest", path=directory / "store")
-    reader = data.streamReader(data.schema())
-    replayed = rows(reader, reader.partitions(first, last))
-    end, new = micro_batch(reader, last)
-    return {"replayed": replayed, "new": new, "end": end, "idle": micro_batch(reader, end) == (end, [])}
 
 
 def since_0_2(path: Path) -> dict[str, Any]:
@@ -136,7 +125,7 @@ def since_0_6(path: Path) -> dict[str, Any]:
     return found | {"overwriteSchema": read(source("topic=days", path=path))}
 
 
-def through_broker(directory: Path, release: Release) -> dict[str, Any]:
+def through_broker(directory: Path) -> dict[str, Any]:
     store = directory / "store"
     token = json.loads(run_cli(["token", "create", "job", "--admin", "*", "--store", str(store), "--json"]).stdout)
     cert, key = str(directory / "cert.pem"), str(directory / "key.pem")
@@ -145,11 +134,11 @@ def through_broker(directory: Path, release: Release) -> dict[str, Any]:
     with broker(store, "--no-http", "--tls-cert", cert, "--tls-key", key, "--tls-client-ca", cert) as addresses:
         access = {"broker": addresses["flight"], "token": token["token"], "tlsCa": cert, "tlsCert": cert, "tlsKey": key}
         write(source("topic=remote retryFor=20s", **access))
-        return read(source(f"topic=remote retryFor=20s {'directColdReads=false' if release >= V0_2 else ''}", **access))
+        return read(source("topic=remote retryFor=20s directColdReads=false", **access))
 
 
-def observe(directory: Path, release: Release) -> dict[str, Any]:
-    path = release.unpack("store", directory) / "store"
+def observe(directory: Path) -> dict[str, Any]:
+    path = LATEST.unpack("store", directory) / "store"
     with jjq.open(path, maintenance=False) as store:
         store.create_topic("narrow", schema=TABLE.select(["city"]).schema)
     found: dict[str, Any] = {"format": DefaultSource.name()}
@@ -164,20 +153,11 @@ def observe(directory: Path, release: Release) -> dict[str, Any]:
         found[f"write {options}"] = read(source(options.split()[0], path=path, metadata="_partition,_key"))
     table = source("provider=jjq option.topic=log", path=path).schema()
     found["table metadata"] = json.loads(table.fields[0].metadata["jjq.options"])
-    found["checkpoint"] = resume(directory / "query", release)
-    if release >= V0_2:
-        found |= since_0_2(path)
-    if release >= V0_3:
-        found |= since_0_3(path)
-    if release >= V0_4:
-        found |= since_0_4(path)
-    if release >= V0_5:
-        found |= since_0_5(path)
-    if release >= V0_6:
-        found |= since_0_6(path)
-    found["broker options"] = through_broker(directory, release)
+    for group in (since_0_2, since_0_3, since_0_4, since_0_5, since_0_6):
+        found |= group(path)
+    found["broker options"] = through_broker(directory)
     return found
 
 
 if __name__ == "__main__":
-    print(json.dumps(observe(Path(sys.argv[1]), release_named(sys.argv[2]))))
+    print(json.dumps(observe(Path(sys.argv[1]))))

@@ -10,7 +10,7 @@ from typing import Any
 import pyarrow as pa
 from pyarrow import flight
 
-from tests.compat.harness import LATEST, Release, broker
+from tests.compat.harness import broker
 from tests.compat.probes.library import plain
 
 
@@ -23,7 +23,7 @@ def connected(directory: Path) -> Iterator[flight.FlightClient]:
         yield client
 
 
-def actions(directory: Path, _: Release = LATEST) -> dict[str, Any]:
+def actions(directory: Path) -> dict[str, Any]:
     """ListActions gives the arguments of each action in parentheses, before its description."""
     with connected(directory) as client:
         return {
@@ -40,7 +40,7 @@ def call(client: flight.FlightClient, action: str, **arguments: Any) -> Any:
     return json.loads(result.body.to_pybytes().partition(b"\0")[0])
 
 
-def observe(directory: Path, _: Release = LATEST) -> dict[str, Any]:
+def observe(directory: Path) -> dict[str, Any]:
     with connected(directory) as client:
         found = {"hello": call(client, "hello"), "ping": call(client, "ping")}
         topic = found["create_topic"] = call(client, "create_topic", name="log")

@@ -12,7 +12,7 @@ import httpx
 import pyarrow as pa
 
 import jjq
-from tests.compat.harness import LATEST, Release, broker, script
+from tests.compat.harness import LATEST, broker, script
 from tests.compat.probes.library import TABLE, plain
 from tests.compat.recordings import forms, shape
 
@@ -54,7 +54,7 @@ def body_keys(schema: dict[str, Any], components: dict[str, Any]) -> dict[str, b
     return found
 
 
-def routes(directory: Path, _: Release = LATEST) -> dict[str, Any]:
+def routes(directory: Path) -> dict[str, Any]:
     with broker(directory / "store", "--no-flight") as addresses, client_of(addresses) as client:
         document = client.get("/openapi.json").json()
     return {
@@ -129,11 +129,11 @@ def send(client: httpx.Client, method: str, target: str, kind: str = "", body: s
     return found
 
 
-def observe(directory: Path, release: Release = LATEST) -> dict[str, Any]:
+def observe(directory: Path) -> dict[str, Any]:
     found, variables = {}, {}
     with broker(directory / "store") as addresses, client_of(addresses) as client:
         jjq.connect(addresses["flight"]).close()  # Flight metrics appear after the first request.
-        for line in script(REQUESTS, release):
+        for line in script(REQUESTS):
             result = send(client, *string.Template(line).safe_substitute(variables).split(" ", 3))
             found[f"{line} (again)" if line in found else line] = result
             if isinstance(body := result.get("body"), dict):
@@ -143,12 +143,12 @@ def observe(directory: Path, release: Release = LATEST) -> dict[str, Any]:
                 if isinstance(body.get("deliveries"), list):
                     variables["deliveries"] = json.dumps([each["id"] for each in body["deliveries"]])
     found["GET /metrics"]["body"].pop("jjq_maintenance_age_seconds", None)
-    return forms(found) | conditional_metrics(directory / "damaged", release)
+    return forms(found) | conditional_metrics(directory / "damaged")
 
 
-def conditional_metrics(directory: Path, release: Release) -> dict[str, Any]:
+def conditional_metrics(directory: Path) -> dict[str, Any]:
     """Metrics that appear only after damage or background maintenance. The store fixture has had the latter."""
-    store = release.unpack("store", directory) / "store"
+    store = LATEST.unpack("store", directory) / "store"
     with jjq.open(store, maintenance=False) as opened:
         topic = opened.create_topic("damaged")
         topic.push(b"a")

@@ -4,8 +4,6 @@ import asyncio
 import contextlib
 import dataclasses
 import io
-import json
-import sys
 import tempfile
 import threading
 import uuid
@@ -18,24 +16,7 @@ import pyarrow as pa
 
 import jjq
 from tests.compat.harness import (
-    LATEST,
-    V0_2,
-    V0_3,
-    V0_4,
-    V0_5,
-    V0_6,
-    V0_7,
-    V0_8,
-    V0_9,
-    V0_10,
-    V0_11,
-    V0_12,
-    V0_13,
-    V0_15,
-    V0_16,
-    Release,
     broker,
-    release_named,
 )
 from tests.compat.recordings import shape
 
@@ -459,24 +440,28 @@ def structs_as_json(store: jjq.Store) -> Steps:
     yield "text that is not a JSON object", failure(topic.push, {"details": "ping"})
 
 
-def observe(store: jjq.Store, release: Release) -> dict[str, Any]:
+def since_0_17(store: jjq.Store) -> Steps:
+    import pandas as pd
+
+    topic = store.create_topic("measured", schema={"id": int, "x": float})
+    topic.push_many([{"id": 1, "x": 1.0}, {"id": 2, "x": 2.0}])
+    yield "NaN of pandas in params", topic.count(where="x NOT IN ?", params=[pd.Series([1.0, None])])
+    topic.pause()
+    yield "add a key to a paused topic", store.alter_topic("measured", key="id").paused
+
+
+def observe(store: jjq.Store) -> dict[str, Any]:
+    groups = [topics, transactions, consumers, administration]
+    groups += [since_0_2, since_0_3, since_0_4, since_0_5, since_0_6, since_0_7, since_0_8, since_0_9, since_0_10]
+    groups += [since_0_11, since_0_12, since_0_13, since_0_15, since_0_16, since_0_17]
     with store:
-        groups = [topics, transactions, consumers, administration]
-        added = {V0_2: since_0_2, V0_3: since_0_3, V0_4: since_0_4, V0_5: since_0_5, V0_6: since_0_6, V0_7: since_0_7}
-        added |= {V0_8: since_0_8, V0_9: since_0_9, V0_10: since_0_10, V0_11: since_0_11, V0_12: since_0_12}
-        added |= {V0_13: since_0_13, V0_15: since_0_15, V0_16: since_0_16}
-        groups += [group for first, group in added.items() if release >= first]
         return {name: plain(value) for group in groups for name, value in group(store)}
 
 
-def embedded(directory: Path, release: Release = LATEST) -> dict[str, Any]:
-    return observe(jjq.open(directory / "store", maintenance=False), release)
+def embedded(directory: Path) -> dict[str, Any]:
+    return observe(jjq.open(directory / "store", maintenance=False))
 
 
-def remote(directory: Path, release: Release = LATEST) -> dict[str, Any]:
+def remote(directory: Path) -> dict[str, Any]:
     with broker(directory / "store", "--no-http") as addresses:
-        return observe(jjq.connect(addresses["flight"]), release)
-
-
-if __name__ == "__main__":
-    print(json.dumps({"imported": jjq.__file__, **observe(jjq.connect(sys.argv[1]), release_named(sys.argv[2]))}))
+        return observe(jjq.connect(addresses["flight"]))

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import jjq
-from tests.compat.harness import LATEST, V0_1, V0_3, V0_4, V0_5, V0_6, V0_7, V0_10, V0_16, Release, broker
+from tests.compat.harness import LATEST, broker
 from tests.compat.probes.library import TABLE, plain
 
 MODULE_NAMES = {
@@ -25,21 +25,21 @@ MODULE_NAMES = {
     "jjq.clock": "parse_instant",
     "jjq.config": "TopicConfig",
     "jjq.hints": "did_you_mean",
+    "jjq.migration": "migrate upgrade",
     "jjq.model": "check_name PositionRange",
     "jjq.objects": "ObjectInfo",
     "jjq.producer": "Producer",
     "jjq.pubsub": "PubSub",
+    "jjq.recovery": "backup repair restore restore_backup verify",
     "jjq.reports": "LostRange MaintenanceReport Problem RepairReport VerifyReport",
     "jjq.staging": "Stage",
     "jjq.subscriber": "Subscriber",
     "jjq.topic": "Topic",
     "jjq.values": "counted",
     "jjq_command": "main",
-    "pyspark_jjq": "DefaultSource",
+    "pyspark_jjq": "DefaultSource Table decode lookup register register_catalog write_batches",
     "pyspark_jjq.testing": "topics Topics",
 }
-DOCUMENTED_SINCE_0_2 = ("jjq.migration:migrate", "jjq.recovery:repair", "jjq.recovery:restore", "jjq.recovery:verify")
-DOCUMENTED_SINCE_0_4 = ("jjq.migration:upgrade", "pyspark_jjq:decode", "pyspark_jjq:register_catalog")
 # Programs do not call these constructors. Spark defines the data source's.
 NOT_CONSTRUCTED = ("pyspark_jjq:DefaultSource", "pyspark_jjq:Table", "jjq:Delivery", "jjq:TopicReader")
 # Members whose signatures use these types are not pinned.
@@ -91,17 +91,10 @@ def public_members(subject: Any) -> dict[str, Any]:
     return found
 
 
-def names(_: Path, release: Release) -> dict[str, Any]:
+def names(_: Path) -> dict[str, Any]:
     paths = [f"jjq:{name}" for name in jjq.__all__]
     paths += [f"{module}:{name}" for module, listed in MODULE_NAMES.items() for name in listed.split()]
     paths += [f"jjq.model:{name}" for name in jjq.__all__ if getattr(jjq, name).__module__ == "jjq.model"]
-    paths += DOCUMENTED_SINCE_0_2 if release > V0_1 else ()
-    paths += ["pyspark_jjq:write_batches"] if release >= V0_3 else ()
-    paths += DOCUMENTED_SINCE_0_4 if release >= V0_4 else ()
-    paths += ["jjq.recovery:backup"] if release >= V0_5 else ()
-    paths += ["jjq.recovery:restore_backup"] if release >= V0_6 else ()
-    paths += ["pyspark_jjq:register"] if release >= V0_7 else ()
-    paths += ["pyspark_jjq:lookup", "pyspark_jjq:Table"] if release >= V0_16 else ()
     found, first_paths = {}, {}
     for path in paths:
         subject = pkgutil.resolve_name(path)
@@ -165,7 +158,7 @@ def live_objects(directory: Path, backend: str) -> Iterator[dict[str, Any]]:
         }
 
 
-def members(directory: Path, _: Release) -> dict[str, Any]:
+def members(directory: Path) -> dict[str, Any]:
     found = {}
     for backend in ("embedded", "remote"):
         with live_objects(directory, backend) as objects:
@@ -177,7 +170,7 @@ def members(directory: Path, _: Release) -> dict[str, Any]:
     return found
 
 
-def errors(_: Path, _release: Release = LATEST) -> dict[str, Any]:
+def errors(_: Path) -> dict[str, Any]:
     return {
         name: {
             "code": kind.code,
@@ -189,7 +182,7 @@ def errors(_: Path, _release: Release = LATEST) -> dict[str, Any]:
     }
 
 
-def loggers(_: Path, _release: Release = LATEST) -> dict[str, bool]:
+def loggers(_: Path) -> dict[str, bool]:
     """The loggers that exist after importing every module whose optional dependencies are installed."""
     for package in ("jjq", "pyspark_jjq"):
         for module in pkgutil.walk_packages(importlib.import_module(package).__path__, f"{package}."):
@@ -205,7 +198,7 @@ def state(value: Any) -> Any:
 
 
 def examples() -> dict[str, Any]:
-    """A value of each picklable class that `live_objects` and the earlier recordings lack."""
+    """A value of each picklable class that `live_objects` and `pickles` lack."""
     topic_id, places = "0123456789ab", ((7, 0), (8, 3))
     member = jjq.GroupMember("member", "instance", "client", "192.0.2.1", ["log"], {"log": [0, 1]})
     partition = jjq.GroupPartition("log", 1, 2, 9, 6, 1, "member")
@@ -219,25 +212,23 @@ def examples() -> dict[str, Any]:
         jjq.PositionRange(1, 2, 3, 4),
         jjq.ReadPoint(topic_id, "log", places, 4, removed=5, redacted_at=6),
         jjq.Version(1, 2, "delete", 3, 4, "writer", True, topic_id, places),
+        jjq.DeltaExport("log", "s3://lake/log", 1, "append", 2, 0.5, 3, 1.5),
     ]
-    if hasattr(jjq, "DeltaExport"):  # earlier releases run this too
-        values.append(jjq.DeltaExport("log", "s3://lake/log", 1, "append", 2, 0.5, 3, 1.5))
     return {f"jjq:{type(value).__name__}": value for value in values}
 
 
-def pickles(directory: Path, release: Release) -> dict[str, Any]:
+def pickles(directory: Path) -> dict[str, Any]:
     with live_objects(directory, "embedded") as objects:
         modules = ("jjq.model", "jjq.config", "jjq.objects")
         values = {path: each for path, each in objects.items() if type(each).__module__ in modules}
     values["jjq:SegmentInfo"] = dataclasses.replace(values["jjq:SegmentInfo"], path="segment.arrows")
-    if release > V0_1:
-        values["jjq:BrokerInfo"] = jjq.BrokerInfo("id", "jjq://a:1", "http://a:2", "nsq://a:3", str(release), 4, 5, 6)
-        values["jjq:LostRange"] = jjq.LostRange("log", 0, 1, 2, "segment.arrows")
-        values["jjq:Problem"] = jjq.Problem("missing", "message", "advice", topic="log")
-        values["jjq:MaintenanceReport"] = jjq.MaintenanceReport(rolled=1)
-        values["jjq:RepairReport"] = jjq.RepairReport("store", lost=[values["jjq:LostRange"]])
-        values["jjq:VerifyReport"] = jjq.VerifyReport("store", [values["jjq:Problem"]])
-    values |= examples() if release >= V0_10 else {}
+    values["jjq:BrokerInfo"] = jjq.BrokerInfo("id", "jjq://a:1", "http://a:2", "nsq://a:3", str(LATEST), 4, 5, 6)
+    values["jjq:LostRange"] = jjq.LostRange("log", 0, 1, 2, "segment.arrows")
+    values["jjq:Problem"] = jjq.Problem("missing", "message", "advice", topic="log")
+    values["jjq:MaintenanceReport"] = jjq.MaintenanceReport(rolled=1)
+    values["jjq:RepairReport"] = jjq.RepairReport("store", lost=[values["jjq:LostRange"]])
+    values["jjq:VerifyReport"] = jjq.VerifyReport("store", [values["jjq:Problem"]])
+    values |= examples()
     values |= {f"jjq.errors:{name}": getattr(jjq.errors, name)("text", topic="log") for name in errors(directory)}
     assert str(directory).encode() not in pickle.dumps(values)
     return {

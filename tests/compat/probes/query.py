@@ -142,7 +142,55 @@ def with_refused_backfill(rows: DataFrame, store: str, checkpoint: str) -> None:
         print(error)
 
 
+def with_further_partition_column(rows: DataFrame, store: str, checkpoint: str) -> None:
+    """Streams with `partitionBy("day", "ts")` into a table that declares only `day`."""
+    spark = rows.sparkSession.newSession()
+    pyspark_jjq.register_catalog(spark, "jjq", path=store)
+    spark.sql("CREATE TABLE IF NOT EXISTS jjq.sink (number BIGINT, day BIGINT, ts TIMESTAMP) PARTITIONED BY (day)")
+    after_register(rows, store, checkpoint, ("day", "ts"))
+
+
+def with_named_backfill(rows: DataFrame, store: str, checkpoint: str) -> None:
+    """Replaces the row of the number 3 with the number 30, by both of the stream's partition columns."""
+    spark = rows.sparkSession.newSession()
+    pyspark_jjq.register_catalog(spark, "jjq", path=store)
+    backfill = _with_days(spark.sql("SELECT 3L AS number")).selectExpr("30L AS number", "day", "ts")
+    backfill.writeTo("jjq.sink").option("partitionedBy", "day,ts").overwritePartitions()
+
+
+def from_earliest(rows: DataFrame, store: str, checkpoint: str, *, fails: bool = False) -> None:
+    """Runs the query `copy`. With `fails`, its tasks raise an error."""
+    pyspark_jjq.register(rows.sparkSession)
+    reader = rows.sparkSession.readStream.format("jjq").options(topic="source", startingOffsets="earliest")
+    number = "IF(number < 0, number, raise_error('interrupted')) AS number" if fails else "number"
+    writer = reader.load(store).selectExpr(number).writeStream.format("jjq").queryName("copy")
+    with contextlib.suppress(*((StreamingQueryException,) if fails else ())):
+        writer.trigger(availableNow=True).start(store, topic="sink", checkpointLocation=checkpoint).awaitTermination()
+
+
+def from_default_start(rows: DataFrame, store: str, checkpoint: str, *, fails: bool = False) -> None:
+    """Runs the query `copy` without starting options. With `fails`, its function raises an error."""
+    pyspark_jjq.register(rows.sparkSession)
+    sink = pyspark_jjq.write_batches(path=store, topic="sink")
+
+    def write(frame: DataFrame, batch_id: int) -> None:
+        if fails:
+            raise RuntimeError("interrupted")
+        sink(frame, batch_id)
+
+    numbers = rows.sparkSession.readStream.format("jjq").load(store, topic="source").select("number")
+    writer = numbers.writeStream.foreachBatch(write).queryName("copy").trigger(availableNow=True)
+    with contextlib.suppress(*((StreamingQueryException,) if fails else ())):
+        writer.start(checkpointLocation=checkpoint).awaitTermination()
+
+
 JOBS = {
+    "further_column": with_further_partition_column,
+    "named_backfill": with_named_backfill,
+    "earliest": from_earliest,
+    "failing_earliest": functools.partial(from_earliest, fails=True),
+    "default_start": from_default_start,
+    "failing_default_start": functools.partial(from_default_start, fails=True),
     "by_day": functools.partial(after_register, columns=("day",)),
     "unpartitioned": functools.partial(after_register, columns=()),
     "unregistered": with_partition_by,

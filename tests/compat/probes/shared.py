@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import jjq
-from tests.compat.harness import Release, broker, run_cli, run_python
+from tests.compat.harness import broker, run_cli, run_python
 from tests.compat.probes import connector, http
 from tests.compat.probes.library import plain
 from tests.compat.recordings import shape
@@ -36,7 +36,7 @@ def shape_of_each(text: str) -> list[Any]:
     return [shape(each) for each in (document["brokers"] if isinstance(document, dict) else document)]
 
 
-def with_own_servers(directory: Path, _: Release) -> dict[str, Any]:
+def with_own_servers(directory: Path) -> dict[str, Any]:
     services.use_dummy_credentials()
     with services.Postgres() as postgres, services.Minio() as minio:
         return json.loads(run_python("-m", __name__, directory, postgres.new_database().url, minio.new_bucket().url))

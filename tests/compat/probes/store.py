@@ -4,11 +4,11 @@ from pathlib import Path
 from typing import Any
 
 import jjq
-from tests.compat.harness import Release
+from tests.compat.harness import LATEST, Release
 from tests.compat.probes.library import plain
 
 
-def observe(directory: Path, release: Release) -> dict[str, Any]:
+def observe(directory: Path, release: Release = LATEST) -> dict[str, Any]:
     with jjq.open(release.unpack("store", directory) / "store", create=False, maintenance=False) as store:
         found: dict[str, Any] = {"id": store.id, "problems": store.verify().problems}
         for topic in store.topics():

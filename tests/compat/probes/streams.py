@@ -9,7 +9,7 @@ from typing import Any
 
 import httpx
 
-from tests.compat.harness import LATEST, Release, broker
+from tests.compat.harness import broker
 from tests.compat.probes.http import client_of
 from tests.compat.recordings import forms
 
@@ -78,7 +78,7 @@ def prepare(client: httpx.Client) -> None:
     post(client, "/api/events?type=binary&encoding=base64", content=b"\xff")
 
 
-def observe(directory: Path, _: Release = LATEST) -> dict[str, Any]:
+def observe(directory: Path) -> dict[str, Any]:
     """The streams get their history and one new record. Then one topic is deleted, and the broker stops."""
     streams, found = {}, {}
     with contextlib.ExitStack() as opened:

@@ -13,7 +13,7 @@ import jjq
 from jjq.catalog import channel_requests
 from jjq.engine.channels.dispatcher import Dispatcher
 from jjq.engine.channels.leaser import Receive
-from tests.compat.harness import V0_7, run_python
+from tests.compat.harness import run_python
 from tests.support.channels import Clock, not_before, values
 from tests.support.costs import counting
 from tests.support.shared import local_shared, wait_until
@@ -308,13 +308,10 @@ def test_a_change_without_a_notification_is_seen_before_a_wait_ends_empty(store,
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "python", [run_python, pytest.param(V0_7.python, marks=pytest.mark.rotated(V0_7))], ids=["current", "0.7.0"]
-)
-def test_a_waiting_consumer_sees_the_changes_of_another_process(store, location, python):
+def test_a_waiting_consumer_sees_the_changes_of_another_process(store, location):
     def elsewhere(code):
         opening = "import jjq, sys\nwith jjq.open(sys.argv[1], maintenance=False) as s:"
-        python("-c", f"{opening} t, c = s.topic('t'), s.channel('t', 'c0'); {code}", location)
+        run_python("-c", f"{opening} t, c = s.topic('t'), s.channel('t', 'c0'); {code}", location)
 
     def received():
         found = []

@@ -23,7 +23,6 @@ from jjq.server.settings import ServerSettings
 from jjq.storage.cluster import Cluster
 from jjq.storage.tailing.recent import RecentBatch
 from jjq.system import notification
-from tests.compat.harness import V0_9, broker, run_python
 from tests.support.flight import WAIT_S, until
 from tests.support.generated_rows import random_headers, random_key, random_row, random_schema
 from tests.support.proxy import proxy
@@ -358,32 +357,3 @@ def test_invalid_requests_get_errors_and_leave_the_stream_open(server):
                 assert (reply[:1], wire.decode(reply[1:])["code"]) == (b"!", "invalid_argument")
             writer.write_metadata(b'credit\n["session-1",1,0,1,1,0,[]]')
             assert reader.read_chunk().app_metadata == b"~"
-
-
-CONSUME = """
-import sys, jjq
-with jjq.connect(sys.argv[1]) as store:
-    topic = store.create_topic("old", schema={"n": int})
-    subscriber, channel = store.create_subscriber("old"), store.channel("old", "c", create=True)
-    for number in range(3):
-        assert not subscriber.poll(timeout=0.01)
-        topic.push({"n": number})
-        (record,), (delivery,) = subscriber.poll(timeout=20), channel.receive(timeout=20)
-        assert record.value == delivery.record.value == {"n": number}
-        subscriber.commit(), delivery.ack()
-    print(subscriber.positions(), channel.counts().acked)
-"""
-
-
-@pytest.mark.slow
-@directory_only
-@pytest.mark.rotated(V0_9)
-def test_an_older_client_consumes(server):
-    assert V0_9.python("-c", CONSUME, server.url).strip() == "{0: 3} 3"
-
-
-@pytest.mark.slow
-@pytest.mark.rotated(V0_9)
-def test_an_older_broker_serves_consumers(tmp_path):
-    with broker(tmp_path, release=V0_9) as ready:
-        assert run_python("-c", CONSUME, ready["flight"]).strip() == "{0: 3} 3"

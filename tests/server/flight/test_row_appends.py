@@ -11,7 +11,7 @@ from jjq import wire
 from jjq.api.features import Features
 from jjq.client.log import AppendStreams
 from jjq.server.flight.sessions import FlightSessions
-from tests.compat.harness import V0_1, V0_9, broker, run_python
+from tests.compat.harness import broker
 from tests.support.brokers import create_token_secret
 from tests.support.kafka import until
 from tests.support.sync_rounds import connected, failing_sync, linux, store, waits  # noqa: F401
@@ -191,26 +191,3 @@ def test_invalid_messages_write_nothing(store, client):
             streams.append_rows([valid | {"parts": [part]} | change])
     assert numbers(store, "a") == [0, 0]
     assert streams.append_rows([valid | {"parts": [part]}])[0]["parts"][0][0] == 1
-
-
-PUSHES = """
-import sys, jjq, pyarrow as pa
-with jjq.connect(sys.argv[1]) as store:
-    typed, plain = store.create_topic("typed", schema=pa.schema({"n": pa.int64()})), store.create_topic("plain")
-    assert typed.push({"n": 1}, key=b"k", headers={"h": b"1"}).offset == plain.push(b"1", key=b"k").offset == 0
-    with store.producer(linger_ms=60_000) as producer:
-        futures = [producer.push("typed", {"n": 2}), producer.push("plain", b"2")]
-    assert [future.result().offset for future in futures] == [1, 1]
-    assert typed.read().read_all()["n"].to_pylist() == [1, 2]
-    assert plain.read().read_all()["value"].to_pylist() == [b"1", b"2"]
-"""
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("release", [V0_1, V0_9], ids=str)
-@pytest.mark.rotated
-def test_small_pushes_work_with_old_clients_and_brokers(tmp_path, release):
-    with broker(tmp_path / "new") as ready:
-        release.python("-c", PUSHES, ready["flight"])
-    with broker(tmp_path / "old", release=release) as ready:
-        run_python("-c", PUSHES, ready["flight"])

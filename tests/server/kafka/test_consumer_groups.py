@@ -1,20 +1,16 @@
 """Groups with `group.protocol=consumer`, one request at a time."""
 
-import contextlib
-
 import httpx
 import pytest
 
 from jjq.cli import main
 from jjq.errors import GroupBusy
 from jjq.server.kafka.codes import Code
-from tests.compat import harness
 from tests.support.brokers import create_token_secret
 from tests.support.costs import counting
-from tests.support.kafka import Clients, consume, until
+from tests.support.kafka import consume, until
 from tests.support.kafka_classic_groups import Member as ClassicMember
 from tests.support.kafka_consumer_groups import INVALID_JOINS, Member, revoking
-from tests.support.ports import free_port
 
 
 def test_librdkafka_reads_and_commits(broker):
@@ -185,32 +181,3 @@ def test_every_interface_shows_the_group(serve, tmp_path, capsys):
     assert first.wire.call("DeleteGroups", groups_names=["g"]).results[0].error_code == Code.NON_EMPTY_GROUP
     with pytest.raises(GroupBusy):
         broker.store.reset_group("g", "earliest")
-
-
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("release", harness.since(harness.V0_8), ids=str)
-def test_release_with_the_protocol_continues_a_live_group(serve, tmp_path, release):
-    (first, second), port = revoking(serve(group_session_timeout_s=600)), free_port()
-    with harness.broker(tmp_path / "store", f"--kafka-port={port}", release=release), contextlib.ExitStack() as opened:
-        first.wire = second.wire = Clients(f"127.0.0.1:{port}", opened).wire()
-        assert (second.beat(), first.beat(), second.beat()) == ([], [0], [1])
-
-
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("release", [harness.V0_4, harness.V0_5, harness.V0_6, harness.V0_7], ids=str)
-def test_older_broker_does_not_coordinate_a_live_group(serve, tmp_path, release):
-    (first, second), port = revoking(broker := serve(group_session_timeout_s=600)), free_port()
-    catalog = broker.store.context.catalog.groups
-    revision = catalog.state("g").revision
-    with harness.broker(tmp_path / "store", f"--kafka-port={port}", release=release) as ready:
-        with contextlib.ExitStack() as opened:
-            older = Clients(f"127.0.0.1:{port}", opened)
-            for request in (
-                ClassicMember(older).join,
-                lambda: older.wire().commit("g", "t", 5),
-                lambda: older.wire().call("LeaveGroup", group_id="g", members=[{"member_id": first.id}]),
-            ):
-                with pytest.raises(ConnectionResetError):
-                    request()
-        assert len(httpx.get(f"{ready['http']}/api/groups/g", trust_env=False).json()["members"]) == 2
-    assert (catalog.state("g").revision, first.beat(), second.beat()) == (revision, [0], [1])

@@ -12,7 +12,7 @@ from jjq.format.sequences import ProducerSequence
 from jjq.migration import migrate
 from jjq.recovery import repair
 from jjq.server.operations.internals import internals
-from tests.compat.harness import RELEASES, V0_2
+from tests.compat.harness import V0_2
 from tests.support.crashes import copy_store, dies
 from tests.support.disk_faults import Failing
 from tests.support.kafka import kafka_serving
@@ -81,20 +81,6 @@ def test_disk_error_at_any_step_leaves_each_batch_once(empty, tmp_path, first):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", RELEASES, ids=str)
-@pytest.mark.rotated
-def test_released_version_shares_a_directory_with_kafka_clients(broker, release):
-    broker.store.create_topic("t")
-    wire = broker.wire()
-    assert (send(wire, 0, [b"a"]), wire.commit("g", "t", 1)) == (("at", 0), 0)
-    program = "import jjq, sys\nwith jjq.open(sys.argv[1]) as s: s.alter_topic('t', sync='none').push(b'b')"
-    release.python("-c", program, broker.store.location)
-    assert [send(wire, 0, [b"a"]), send(wire, 1, [b"c"])] == [("at", 0), ("at", 2)]
-    assert broker.values("t") == [b"a", b"b", b"c"]
-
-
-@pytest.mark.slow
-@pytest.mark.rotated(V0_2)
 def test_shared_store_of_a_release_has_statistics_before_its_upgrade(database, bucket, serve):
     program = "import jjq, sys\nwith jjq.open(sys.argv[1], data=sys.argv[2]) as s: s.create_topic('t')"
     V0_2.python("-c", program, database.url, bucket.url)

@@ -22,7 +22,6 @@ from jjq.migration import migrate
 from jjq.recovery import backup, repair, restore_backup
 from jjq.server.kafka.codes import Code
 from jjq.server.operations.internals import transactions_of
-from tests.compat import harness
 from tests.support import services
 from tests.support.brokers import create_token_secret
 from tests.support.crashes import copy_store, dies
@@ -324,20 +323,6 @@ def test_id_is_forgotten_after_seven_days(broker, monkeypatch):
         broker.store.maintain()
         assert listed(job.wire) == remaining
     assert (job.add_group("g"), job.init(), job.epoch) == (Code.INVALID_PRODUCER_ID_MAPPING, 0, 0)
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("spilling")
-@pytest.mark.rotated(harness.V0_9)
-def test_no_transaction_begins_beside_an_older_broker(shared, serve):
-    job = holding(broker := serve(shared.url))
-    harness.V0_9.python("-c", "import jjq, sys; jjq.open(sys.argv[1]).maintain(grace_us=0)", shared.url)
-    with harness.broker(shared.url, release=harness.V0_9):
-        assert Transactor(job.wire, "new").init() == Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
-        assert job.send_offset("g", "in", 8) == Code.COORDINATOR_NOT_AVAILABLE
-        assert (job.commit(), job.add("t")) == (0, Code.COORDINATOR_NOT_AVAILABLE)
-    until(lambda: job.add("t") == 0)
-    assert column(broker.store) == [1, 2, 3, 4]
 
 
 def test_redaction_is_refused_while_a_matching_record_is_held(each_broker, job, monkeypatch):

@@ -21,7 +21,7 @@ from jjq.server.kafka import live_plan
 from jjq.server.kafka.codes import Code
 from jjq.storage.tailing import tail_caches
 from jjq.system import files, notification
-from tests.compat.harness import V0_7, environment
+from tests.compat.harness import environment
 from tests.support.costs import counting
 from tests.support.kafka import batch, produce_fields, until
 from tests.support.kafka_requests import LONG_MS, Consumer, begin_lineage
@@ -34,13 +34,10 @@ for line in sys.stdin:
 """
 
 
-@pytest.fixture(
-    scope="module", params=["current", pytest.param("0.7.0", marks=[pytest.mark.slow, pytest.mark.rotated(V0_7)])]
-)
-def process(request):
-    variables = environment() if request.param == "current" else V0_7.environment()
+@pytest.fixture(scope="module")
+def process():
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-    with subprocess.Popen([sys.executable, "-c", PROGRAM], env=variables, **pipes) as started:
+    with subprocess.Popen([sys.executable, "-c", PROGRAM], env=environment(), **pipes) as started:
         yield started
 
 

@@ -1,6 +1,5 @@
 """Topic IDs in metadata, and running clients that see an ID appear or change."""
 
-import contextlib
 import subprocess
 import uuid
 from pathlib import Path
@@ -9,15 +8,12 @@ import pytest
 from confluent_kafka import OFFSET_BEGINNING, TopicPartition
 from confluent_kafka.admin import AclOperation
 
-import jjq
 from jjq.server.kafka.codes import Code
 from tests.bench.kafka.artifacts import SERVER
-from tests.compat import harness
 from tests.support.brokers import create_token_secret
-from tests.support.kafka import Clients, consume, deliver, until
+from tests.support.kafka import consume, deliver
 from tests.support.kafka_requests import ids
 from tests.support.kafka_tools import QUICK_START, java_command
-from tests.support.ports import free_port
 from tests.support.service_fixtures import required
 
 
@@ -128,33 +124,3 @@ def test_clients_follow_a_swap_a_revert_and_a_rename(cluster, client, refresh_ms
     for old, new in ("tx", "ut", "xu"):
         store.rename_topic(old, new)
     assert sorted(round_trip("t", "g") + round_trip("u", "h")) == ["t:b", "t:g", "u:a", "u:f", "u:h"]
-
-
-@pytest.mark.exhaustive
-@pytest.mark.timeout(900)
-def test_clients_read_each_record_once_during_a_rolling_upgrade_and_back(shared):
-    ports = [free_port(), free_port()]
-    with contextlib.ExitStack() as opened:
-        brokers = {port: opened.enter_context(contextlib.ExitStack()) for port in ports}
-
-        def restart(port, release):
-            brokers[port].close()
-            brokers[port].enter_context(harness.broker(shared.url, "--kafka-port", str(port), release=release))
-
-        for port in ports:
-            restart(port, harness.V0_6)
-        store = opened.enter_context(jjq.open(shared.url, maintenance=False))
-        for name in "tu":
-            store.create_topic(name)
-        clients = Clients(",".join(f"127.0.0.1:{port}" for port in ports), opened)
-        reads, sent = {client(clients, 300): [] for client in (java, librdkafka)}, []
-        for step in (None, (ports[0], None), (ports[1], None), (ports[0], harness.V0_6), (ports[1], harness.V0_6)):
-            if step:
-                restart(*step)
-            with contextlib.closing(clients.wire()) as wire:
-                until(lambda: len(wire.call("Metadata", 10, topics=[]).brokers) == 2)
-            for round_trip, read in list(reads.items()) * 3:
-                for name in "tu":
-                    read += round_trip(name, str(len(sent)))
-                    sent.append(f"{name}:{len(sent)}")
-                assert sorted(read) == sorted(sent)

@@ -1,0 +1,30 @@
+"""The results that differ on purpose from the last release's recordings. Empty the list when you pin a release.
+
+Each change names its upgrade step in the changelog. If a probe can no longer run at all, because a call is now refused,
+follow the upgrade step in the probe, and record it again.
+"""
+
+from typing import Any, NamedTuple
+
+
+class IntendedChange(NamedTuple):
+    """One value that the probes now observe instead of the recorded one."""
+
+    upgrade_step: str  # words of that step, in the changelog's open section
+    recordings: tuple[str, ...]
+    path: tuple[str | int, ...]  # the keys and indexes that lead to the value
+    released_value: Any
+    new_value: Any
+
+    def apply(self, recording: Any) -> None:
+        """Put the new value in place of the released one, which the recording must have."""
+        *parent_keys, last_key = self.path
+        parent = recording
+        for key in parent_keys:
+            parent = parent[key]
+        if parent[last_key] != self.released_value:
+            raise ValueError(f"{self.path} was recorded as {parent[last_key]!r}, not as {self.released_value!r}")
+        parent[last_key] = self.new_value
+
+
+INTENDED_CHANGES: list[IntendedChange] = []

@@ -1,0 +1,42 @@
+"""A query that failed in its first micro-batch under a release is still reported, and continues from its start."""
+
+import pytest
+
+import jjq
+from tests.compat.harness import V0_17, run_python, since
+from tests.support.stores import assert_intact
+
+pytestmark = pytest.mark.parametrize("release", since(V0_17), ids=str)
+
+
+def list_readers(directory):
+    with jjq.open(directory / "store", maintenance=False) as store:
+        return store.stats()["readers"]
+
+
+def read_numbers(directory):
+    assert_intact(directory / "store")
+    with jjq.open(directory / "store", maintenance=False) as store:
+        return sorted(store.topic("sink").read().read_all()["number"].to_pylist())
+
+
+@pytest.mark.parametrize(("query", "lag"), [("earliest", 10), ("default_start", 2)])
+def test_failed_start_is_listed_until_it_is_retired(release, tmp_path, query, lag):
+    directory = release.unpack("failed_start_checkpoints", tmp_path) / query
+    (reader,) = list_readers(directory)
+    assert (reader["name"], reader["lag"]) == ("copy", lag)
+    assert [problem["code"] for problem in reader["problems"]] == ["failed"]
+    with jjq.open(directory / "store", maintenance=False) as store:
+        assert store.retire_job(reader["id"])
+    assert list_readers(directory) == []
+
+
+@pytest.mark.spark
+@pytest.mark.usefixtures("tuned_spark")
+def test_restart_keeps_the_planned_start_and_clears_the_failure(release, tmp_path):
+    release.unpack("failed_start_checkpoints", tmp_path)
+    expected_numbers = {"earliest": list(range(10)), "default_start": [8, 9]}
+    run_python("-m", "tests.compat.probes.query", *(f"{query}={tmp_path / query}" for query in expected_numbers))
+    for query, numbers in expected_numbers.items():
+        assert read_numbers(tmp_path / query) == numbers
+        assert [(reader["lag"], reader["problems"]) for reader in list_readers(tmp_path / query)] == [(0, [])]

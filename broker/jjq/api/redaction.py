@@ -7,7 +7,7 @@ from typing import Any
 
 from jjq.api.backend import RedactionStep
 from jjq.base.checks import check_list, counted, short_repr
-from jjq.errors import InvalidArgument
+from jjq.errors import Hint, InvalidArgument
 from jjq.model import Where, check_name
 from jjq.reports import Progress
 
@@ -32,6 +32,23 @@ def run_steps(steps: Iterable[RedactionStep], progress: Progress | None) -> Reda
         if progress is not None:
             progress(step.done, step.total, counted(records, "record"))
     return step._replace(records=records)
+
+
+def erase_replaced_hint(name: str) -> Hint:
+    """The remedy for a redaction that cannot cover the topics that `name` has replaced."""
+    advice = "first give up its earlier versions with"
+    return Hint(
+        f"{advice} store.erase_replaced({name!r})",
+        cli=f"{advice} `jjq topic erase-replaced {name}`",
+        http=f"{advice} DELETE /api/topics/{name}/replaced",
+    )
+
+
+def describe_copied_records(totals: RedactionStep) -> str:
+    """Returns the words that follow the count of the topic's own records, or an empty string."""
+    if not totals.copied_records:
+        return ""
+    return f" and {counted(totals.copied_records, 'record')} of its earlier versions and dead letters"
 
 
 def describe_copies(copies: Sequence[dict[str, Any]]) -> str:

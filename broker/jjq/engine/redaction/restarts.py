@@ -16,7 +16,7 @@ from jjq.storage.context import Context
 
 
 def redaction_steps(
-    context: Context, name: str, where: Where, columns: list[str] | None, only_count: bool
+    context: Context, name: str, where: Where, columns: list[str] | None, only_count: bool, authorize: object = None
 ) -> Iterator[RedactionStep]:
     """Checks the request, and returns the steps that carry it out.
 

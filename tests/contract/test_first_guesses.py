@@ -162,12 +162,10 @@ def test_delay_can_end_at_a_datetime(store):
             topic.push(b"never", delay=wrong_time)
 
 
-def test_memory_is_a_directory_with_a_warning(tmp_path, monkeypatch, caplog):
+def test_memory_is_refused_and_a_directory_of_that_name_opens_by_its_path(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    with jjq.open(":memory:", maintenance=False) as store:
-        store.create_topic("t")
-    (warning,) = caplog.records
-    (advised_path,) = warning.args
-    with jjq.open(advised_path, maintenance=False) as store:
-        assert "t" in store
-    assert caplog.records == [warning]
+    with pytest.raises(jjq.InvalidArgument) as raised:
+        jjq.open(":memory:")
+    assert not (tmp_path / ":memory:").exists()
+    with jjq.open(str(raised.value).split("'")[-2], maintenance=False) as store:
+        assert store.path == tmp_path / ":memory:"

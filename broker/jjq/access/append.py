@@ -20,7 +20,7 @@ from jjq.access.topic_state import Headers, Timestamp, TopicState, partition_of
 from jjq.base.checks import check_bool, short_repr
 from jjq.base.single_columns import is_frame, unwrap_column
 from jjq.columns.buffers import Key, key_to_bytes
-from jjq.columns.deferral import Delay, defer_all, due_time_us
+from jjq.columns.deferral import Delay, defer_all
 from jjq.columns.evolution import merge_schemas
 from jjq.columns.frames import check_arrays, decoded_size, is_pandas, is_polars, to_table
 from jjq.columns.headers import check_headers
@@ -128,7 +128,7 @@ def push_many(
         key_list = [None if key is None else key_to_bytes(key) for key in keys]
     header_lists = None if headers is None else [check_headers(record_headers) for record_headers in headers]
     if delay is not None:
-        header_lists = defer_all(header_lists, len(values), due_time_us(delay, log.now_us()))
+        header_lists = defer_all(header_lists, len(values), topic.check_delay(delay, log.now_us()))
     if atomic:
         topic.refresh_for_write(if_stale=True)
     topic.refresh_before_rounding()

@@ -17,7 +17,7 @@ from jjq.access.topic_state import Headers, Timestamp, TopicState
 from jjq.base.shared_calls import Call, CallKind, Resend, copy_error, fail_or_halve
 from jjq.columns.buffers import Key, key_to_bytes
 from jjq.columns.copying import copy_row
-from jjq.columns.deferral import Delay, defer_all, due_time_us
+from jjq.columns.deferral import Delay, defer_all
 from jjq.columns.headers import check_headers
 from jjq.errors import InvalidArgument, JjqError
 from jjq.format.requests import OVERHEAD_BYTES, Append, TopicAppend
@@ -62,7 +62,7 @@ def take_push(
 ) -> Push:
     """Checks and copies the arguments of `Topic.push`, without waiting for the store."""
     key_bytes = None if key is None else key_to_bytes(key)
-    pairs = header_lists(topic._log, headers, delay)
+    pairs = header_lists(topic, headers, delay)
     if timestamp is None and topic.config.timestamps == "producer":
         timestamp = topic._log.now_us()
     if topic._row_format is None:
@@ -92,11 +92,11 @@ async def asend(push: Push) -> Position:
     return position
 
 
-def header_lists(log: TopicLog, headers: Headers, delay: Delay) -> list[Any] | None:
+def header_lists(topic: PushTarget, headers: Headers, delay: Delay) -> list[Any] | None:
     """Checks one record's headers and delay, and returns them as the `headers` of `single_request`."""
     pairs = None if headers is None else [check_headers(headers)]
     if delay is not None:
-        return defer_all(pairs, 1, due_time_us(delay, log.now_us()))
+        return defer_all(pairs, 1, topic.check_delay(delay, topic._log.now_us()))
     return pairs
 
 

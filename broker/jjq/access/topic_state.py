@@ -11,9 +11,10 @@ from typing import Any, Literal, Protocol
 import pyarrow as pa
 
 from jjq.base.checks import check_list, short_repr
-from jjq.base.clock import check_timestamp_us
+from jjq.base.clock import check_timestamp_us, format_duration
 from jjq.columns.buffers import to_bytes
 from jjq.columns.declared_key import DELETED
+from jjq.columns.deferral import due_time_us
 from jjq.columns.frames import find_oversized_row
 from jjq.columns.row_format import CheckedRow, RowFormat
 from jjq.columns.schema import METADATA_TYPES, RAW_SCHEMA, describe_unknown_columns
@@ -89,6 +90,28 @@ class TopicState:
             if current_row.name != row.name:  # the handle keeps the name by which it was opened
                 current_row = replace(current_row, name=row.name)
             self._set_row(current_row)
+
+    def check_delay(self, delay: object, now_us: int) -> int:
+        """Returns when a record's `Delay` ends. Raises InvalidArgument if the record may have expired by then."""
+        due_us = due_time_us(delay, now_us)
+        limit_us = self.config.unread_age_limit_us
+        if limit_us is not None and due_us - now_us >= limit_us:
+            self.refresh_for_write()  # the limit may have been raised
+            limit_us = self.config.unread_age_limit_us
+        if limit_us is not None and due_us - now_us >= limit_us:
+            setting = "retention" if self.config.retention_us else "history"
+            advice = "use a shorter delay, or keep unread records with"
+            raise InvalidArgument(
+                f"the delay does not end within the {setting} of topic {self.name!r}, {format_duration(limit_us)}, so "
+                "the record would be removed before its delivery",
+                topic=self.name,
+                hint=Hint(
+                    f"{advice} store.alter_topic({self.name!r}, retention_waits=True)",
+                    cli=f"{advice} `jjq topic alter {self.name} --retention-waits all`",
+                    http=f'{advice} the topic setting "retention_waits": true',
+                ),
+            )
+        return due_us
 
     def catch_up(self) -> None:
         """Refreshes the handle if partitions were added. Raises TopicDeleted."""

@@ -134,12 +134,6 @@ class Store(AsyncClosing, HidesInternals):
             data=data,
         )
         self._attach(engine)
-        if str(path) == ":memory:":
-            logging.getLogger("jjq").warning(
-                "':memory:' is an ordinary directory, and its records stay on disk; for a temporary store, open a "
-                "tempfile.TemporaryDirectory(); to keep this store, open it as %r",
-                self.location,
-            )
 
     def _attach(self, backend: Backend) -> Store:
         """Initialises the store with its backend, and returns the store."""

@@ -12,7 +12,7 @@ import click
 import pyarrow as pa
 
 from jjq.api.backend import RedactionStep
-from jjq.api.redaction import check_request, describe_copies, describe_effects, run_steps
+from jjq.api.redaction import check_request, describe_copied_records, describe_copies, describe_effects, run_steps
 from jjq.base.checks import short_repr
 from jjq.cli import arguments, output
 from jjq.cli.exits import interrupt_on_sigterm
@@ -179,7 +179,8 @@ def restore(cli: Invocation, topic: str, time: Any, version: int | None, yes: bo
 def redact(cli: Invocation, topic: str, where: str, columns: str | None, yes: bool) -> None:
     """Erase the values of the records that match a condition.
 
-    They become null. Offsets and timestamps stay, so producers and consumers carry on. This cannot be undone.
+    They become null, also in the topic's earlier versions and its channels' dead letters. Offsets and timestamps stay,
+    so producers and consumers carry on. This cannot be undone.
     """
 
     def run(title: str, *, only_count: bool) -> RedactionStep:
@@ -195,12 +196,14 @@ def redact(cli: Invocation, topic: str, where: str, columns: str | None, yes: bo
         if not yes:
             preview = run("count", only_count=True)
             erased_values = f"{columns or 'all values'} of {output.count(preview.records, 'record')} of topic {topic}"
+            erased_values += describe_copied_records(preview)
             effects = "".join(f" Also, {effect}." for effect in describe_effects(preview.copies or ()))
             confirm(False, f"This erases {erased_values}, and cannot be undone.{effects}")
         redaction = run(f"redact {topic}", only_count=False)
-    text = f"{output.count(redaction.records, 'record')} of {topic} redacted"
+    text = f"{output.count(redaction.records, 'record')} of {topic}{describe_copied_records(redaction)} redacted"
+    counts = {"redacted": redaction.records, "copied_records": redaction.copied_records}
     cli.show(
-        {"topic": topic, "redacted": redaction.records, "copies": redaction.copies},
+        {"topic": topic, **counts, "copies": redaction.copies},
         f"{text}; {describe_copies(redaction.copies)}" if redaction.copies else text,
     )
 

@@ -508,8 +508,9 @@ class Store(AsyncClosing, HidesInternals):
 
         It erases `columns`, which may include `_key` and `_headers`, or else all columns, the record key, the headers
         and any large object. Offsets and timestamps stay, so producers and consumers carry on. It cannot be undone.
-        After an interruption, call it again. A warning names the topics that may have copies.
-        Raises InvalidArgument for a keyed or compacted topic.
+        The topic's replaced topics and its channels' dead letters are redacted too, but are not counted. A warning names
+        the targets of pipes, queries and exports, which keep their values. After an interruption, call it again.
+        Raises InvalidArgument for a keyed or compacted topic, and if the condition cannot be applied to a copy.
         """
         if not (progress is None or callable(progress)):
             raise InvalidArgument(f"progress must be a function, not {short_repr(progress)}")

@@ -504,7 +504,7 @@ class SparkStream(_Records):
     def read(self):
         if self.handle is None:
             create = self.random.choice([spark.stream, spark.adapter_stream])
-            options = dict.fromkeys(self.options, True) | self.spark_columns
+            options = {"latestByKey": False} | dict.fromkeys(self.options, True) | self.spark_columns
             self.handle = create(self.store, startingOffsets=self.start, maxOffsetsPerTrigger=30, **options)
         self.position = self.position or spark.json_round_trip(self.handle.initialOffset())
         while True:

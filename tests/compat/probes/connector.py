@@ -90,9 +90,10 @@ def since_0_3(path: Path) -> dict[str, Any]:
     write(source("topic=keyed key=city partitions=2", path=path))
     changes = TABLE[:2].append_column("gone", pa.array([True, False]))
     write(source("topic=keyed deleteColumn=gone", path=path), changes)
-    reads = ("topic=keyed metadata=_partition,_key", "topic=keyed latestByKey=true", "topic=keyed liveRead=true")
-    found = {f"read {options}": read(source(options, path=path)) for options in reads}
-    data = source("topic=keyed startingOffsets=earliest failOnNewColumns=true", path=path)
+    log_reads = ("topic=keyed metadata=_partition,_key", "topic=keyed liveRead=true")
+    found = {f"read {options}": read(source(options, path=path, latestByKey="false")) for options in log_reads}
+    found["read topic=keyed latestByKey=true"] = read(source("topic=keyed latestByKey=true", path=path))
+    data = source("topic=keyed startingOffsets=earliest failOnNewColumns=true latestByKey=false", path=path)
     reader = data.streamReader(data.schema())
     return found | {"failOnNewColumns": micro_batch(reader, reader.initialOffset())}
 

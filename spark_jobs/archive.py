@@ -42,7 +42,7 @@ NEED_COLUMN_MAPPING = frozenset(" ,;{}()\n\t=")  # otherwise, Delta refuses thes
 
 def pipeline(spark: SparkSession, topic: jjq.Topic, options: argparse.Namespace) -> DataStreamWriter:
     reader = spark.readStream.format("jjq").options(**jobs.source_options(options))
-    reader = reader.options(failOnNewColumns=True, skipChangeCommits=options.ignore_corrections)
+    reader = reader.options(latestByKey=False, failOnNewColumns=True, skipChangeCommits=options.ignore_corrections)
     if topic.schema is None:
         records = reader.option("includeHeaders", True).load()
         time = "timestamp"
@@ -222,6 +222,7 @@ def require_other_source(spark: SparkSession, options: argparse.Namespace) -> No
     """Compare the Delta table with the topic by partition and timestamp, because a correction changes offsets."""
     archive = spark.read.format("delta").load(options.output)
     reader = spark.read.format("jjq").options(**jobs.store_options(options.store), topic=options.topic)
+    reader = reader.option("latestByKey", False)
     names = ["partition", "timestamp"]
     if jobs.find_topic(options.store, options.topic).schema is not None:
         names = ["_partition", "_timestamp"]

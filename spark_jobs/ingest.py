@@ -40,7 +40,7 @@ def choose_schema(spark: SparkSession, files: jobs.FileStream, options: argparse
         raise jobs.Refused("--schema needs names and types, such as 'carrier STRING, delay INT'")
     if jobs.has_topic(options.store, options.output):
         reader = spark.read.format("jjq").options(**jobs.store_options(options.store), topic=options.output)
-        topic_schema = reader.load().schema
+        topic_schema = reader.load(latestByKey=False).schema  # with _deleted, so that files can delete keys
         require_subset(declared_schema, topic_schema, options.output)
         return topic_schema
     if options.schema:

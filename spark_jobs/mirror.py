@@ -11,7 +11,8 @@ Spark's Kafka sink has no transactions. --position adds a header with the jjq pa
 use to drop duplicates.
 
 Keys, values and headers are kept in both directions. Timestamps are kept only in a jjq topic that uses producer time,
-as one created by this job does. Mirroring one topic in both directions creates a loop.
+as one created by this job does. Mirroring one topic in both directions creates a loop. A keyed topic's deletes
+reach Kafka as JSON in which _deleted is true.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ def from_kafka(spark: SparkSession, options: argparse.Namespace) -> DataStreamWr
 
 
 def to_kafka(spark: SparkSession, options: argparse.Namespace) -> DataStreamWriter:
-    reader = spark.readStream.format("jjq").options(**jobs.source_options(options))
+    reader = spark.readStream.format("jjq").options(**jobs.source_options(options), latestByKey=False)
     if jobs.find_topic(options.store, options.topic).schema is None:
         records = reader.option("includeHeaders", True).load()
     else:

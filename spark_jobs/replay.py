@@ -68,7 +68,7 @@ def load(
     """Return the records of a range. If `history` has dropped the first ones, their table takes their place."""
 
     def read(**options: str | None) -> DataFrame:
-        set_options = {name: value for name, value in options.items() if value is not None}
+        set_options = {"latestByKey": "false"} | {name: value for name, value in options.items() if value is not None}
         reader = spark.read.format("jjq").options(
             **jobs.store_options(location), **more, **set_options, topic=topic.name
         )

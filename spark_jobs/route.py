@@ -10,6 +10,9 @@ records go to --else, or are dropped without it. A micro-batch reaches all its t
 
 The lookup table (the dimension) is a file or a topic, and is read again for each micro-batch. In a topic, the newest
 record of each key is used.
+
+A keyed --topic needs --changes. Its deletes have only their key, so route them with a condition such as
+"_deleted OR dep_delay > 15".
 """
 
 from __future__ import annotations
@@ -26,7 +29,7 @@ from pyspark_jjq import jobs
 
 
 def pipeline(spark: SparkSession, options: argparse.Namespace) -> DataStreamWriter:
-    rows = spark.readStream.format("jjq").options(**jobs.source_options(options)).load()
+    rows = spark.readStream.format("jjq").options(**jobs.source_options(options), latestByKey=False).load()
     if options.on is not None:
         table = lookup_from_file(spark, options) if options.dimension else lookup_from_topic(spark, options)
         if shared_names := sorted((set(rows.columns) & set(table.columns)) - {options.on}):
@@ -66,15 +69,11 @@ def lookup_from_topic(spark: SparkSession, options: argparse.Namespace) -> DataF
     """Read the newest record of --dimension-topic for each value of --on, without deleted rows."""
     order = ["_timestamp", "_partition", "_offset"]
     reader = spark.read.format("jjq").options(**jobs.store_options(options.store), topic=options.dimension_topic)
-    records = reader.options(metadata=",".join(order), liveRead=True).load()
+    is_keyed = bool(jobs.find_topic(options.store, options.dimension_topic).key)
+    records = reader.options(metadata=",".join(order), latestByKey=is_keyed, liveRead=True).load()
     jobs.require_column("--on (in the dimension)", options.on, records.columns)
-
-    def newest_rows(rows: DataFrame, by: Sequence[str], order: Sequence[str]) -> DataFrame:
-        return rows.groupBy(*by).agg(F.max_by(F.struct("*"), F.struct(*order)).alias("row")).select("row.*")
-
-    if key := jobs.find_topic(options.store, options.dimension_topic).key:
-        records = newest_rows(records, key, ["_offset"]).where("NOT _deleted").drop("_deleted")
-    return newest_rows(records, [options.on], order).drop(*order)
+    newest_rows = records.groupBy(options.on).agg(F.max_by(F.struct("*"), F.struct(*order)).alias("row"))
+    return newest_rows.select("row.*").drop(*order)
 
 
 def check(options: argparse.Namespace) -> None:
@@ -86,6 +85,7 @@ def check(options: argparse.Namespace) -> None:
     if options.dimension is not None and not options.dimension.exists():
         raise jobs.Refused(f"--dimension: {options.dimension} does not exist")
     source = jobs.find_topic(options.store, options.topic, with_schema=True)
+    jobs.require_changes_flag(source, options.changes)
     if options.dimension_topic is not None:
         jobs.find_topic(options.store, options.dimension_topic, with_schema=True)
     jobs.require_column("--on", options.on, jobs.column_names(source))
@@ -103,6 +103,7 @@ def parser() -> jobs.Parser:
     parser = jobs.Parser("route.py", __doc__)
     parser.add_query()
     parser.add_source("topic to read; must have a schema")
+    parser.add_changes()
     parser.add_argument(
         "--to",
         type=route,

@@ -28,7 +28,7 @@ def pipeline(spark: SparkSession, options: argparse.Namespace) -> DataStreamWrit
     key = options.key
     columns = ",".join(dict.fromkeys([time, key, *options.sums]))
     reader = spark.readStream.format("jjq").options(**jobs.source_options(options), columns=columns)
-    records = reader.load(**jobs.time_order(options, time))
+    records = reader.load(latestByKey=False, **jobs.time_order(options, time))
     sessions = (
         records.withWatermark(time, options.watermark)
         # Records without a key must still advance the watermark. Mentioning the time column stops Spark from moving
@@ -50,7 +50,9 @@ def pipeline(spark: SparkSession, options: argparse.Namespace) -> DataStreamWrit
 
 def check(options: argparse.Namespace) -> None:
     """Reject bad flags before Spark starts."""
-    schema: pa.Schema = jobs.find_topic(options.store, options.topic, with_schema=True).schema
+    source = jobs.find_topic(options.store, options.topic, with_schema=True)
+    jobs.require_changes_flag(source, options.changes)
+    schema: pa.Schema = source.schema
     jobs.require_column("--time", options.time, schema.names)
     jobs.require_column("--key", options.key, schema.names)
     for name in options.sums:
@@ -64,6 +66,7 @@ def parser() -> jobs.Parser:
     parser = jobs.Parser("sessionize.py", __doc__)
     parser.add_query()
     parser.add_source("topic to read; must have a schema")
+    parser.add_changes()
     parser.add_output()
     parser.add_argument("--time", required=True, metavar="COLUMN", help="timestamp column with the event time")
     parser.add_argument("--key", required=True, metavar="COLUMN", help="column to group by")

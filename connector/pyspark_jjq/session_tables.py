@@ -20,7 +20,8 @@ from pyspark.sql.types import DataType, StructField, StructType
 
 from jjq import InvalidArgument
 from jjq.integration import without_password
-from pyspark_jjq.options.parse import COLUMN_OPTIONS, SINK_OPTIONS, SOURCE_OPTIONS, parse_source, to_local_path
+from pyspark_jjq import versions
+from pyspark_jjq.options.parse import COLUMN_OPTIONS, SINK_OPTIONS, SOURCE_OPTIONS, to_local_path
 from pyspark_jjq.options.selection import OPTIONS as SELECTION_OPTIONS
 
 log = logging.getLogger("jjq.spark")
@@ -28,10 +29,9 @@ log = logging.getLogger("jjq.spark")
 OPTIONS_KEY = "jjq.options"
 # Metadata that has no effect by itself. Every Spark 4 removes the first key in saveAsTable and the second in toTable.
 _MARKERS = {"__file_source_constant_metadata_col": True, "identity.step": 1}
-_NEEDS_MARKERS_KEY = "jjq.options.marked"  # absent in the tables of jjq 0.1 and 0.2
 # A table property called `key` is the user's own.
 _OPTION_NAMES = frozenset(option.name.lower() for option in (*SOURCE_OPTIONS, *SINK_OPTIONS)) - {"key"}
-_TABLE_ADVICE = 'A table keeps its options only if it is created without columns, saveAsTable, toTable or AS SELECT; drop it, which keeps the topic, and run CREATE TABLE flights USING jjq OPTIONS (path "/data/jjq", topic "flights")'
+_TABLE_ADVICE = 'A table keeps its options only if jjq 0.3 or later creates it without columns, saveAsTable, toTable or AS SELECT; drop it, which keeps the topic, and run CREATE TABLE flights USING jjq OPTIONS (path "/data/jjq", topic "flights")'
 
 
 def is_definition(options: Mapping[str, str]) -> bool:
@@ -71,7 +71,7 @@ def with_options(schema: StructType, options: Mapping[str, str]) -> StructType:
                 first_field.name,
                 first_field.dataType,
                 first_field.nullable,
-                {**first_field.metadata, OPTIONS_KEY: text, _NEEDS_MARKERS_KEY: True, **_MARKERS},
+                {**first_field.metadata, OPTIONS_KEY: text, **_MARKERS},
             ),
             *other_fields,
         ]
@@ -89,7 +89,7 @@ def _saved_options(schema: StructType) -> dict[str, str]:
 def is_table(schema: StructType) -> bool:
     """Return whether a schema has saved options that a read would use."""
     metadata = _options_metadata(schema)
-    return bool(metadata) and (_MARKERS.keys() <= metadata.keys() or _NEEDS_MARKERS_KEY not in metadata)
+    return bool(metadata) and _MARKERS.keys() <= metadata.keys()
 
 
 def selects_columns(schema: StructType) -> bool:
@@ -103,17 +103,11 @@ def widening_advice(column: str, kind: DataType) -> str:
 
 def warn_about_read(options: Mapping[str, str], schema: StructType) -> None:
     """Warn if a batch read of a session table may get the wrong options, which the source cannot detect."""
-    if options and _options_metadata(schema):
+    if versions.SPARK < (4, 3) and options and _options_metadata(schema):
         log.warning(
-            "a table is read with its own options (%s). Spark applies one WITH clause to every reference to a table "
-            "in a statement, including those in views; if there are several, create a table for each set of options",
+            "a table is read with its own options (%s). Before 4.3, Spark applies one WITH clause to every reference to "
+            "a table in a statement, also in views; if there are several, create a table for each set of options",
             ", ".join(sorted(options)),
-        )
-    elif is_table(schema) and _NEEDS_MARKERS_KEY not in _options_metadata(schema):
-        log.warning(
-            "this table has the options of an older jjq and reads %s. If saveAsTable or toTable created it, that is "
-            "its source's topic; drop it and run CREATE TABLE … USING jjq OPTIONS (…)",
-            parse_source(_saved_options(schema)).selection,
         )
 
 

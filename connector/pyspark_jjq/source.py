@@ -43,29 +43,29 @@ class DefaultSource(DataSource):
 
     @message_first()
     def schema(self) -> StructType:
+        from pyspark_jjq.read.keyed_reads import open_batch_topics
         from pyspark_jjq.read.rows import spark_schema
         from pyspark_jjq.session_tables import extract_table_options, is_definition, with_options
-        from pyspark_jjq.stores import open_topics
 
         self._refuse_old_jar()
         table_options = extract_table_options(self.options) if is_definition(self.options) else None
         options = self._parse_options(self.options if table_options is None else table_options)
-        schema = spark_schema(open_topics(options.path, options.selection), options)
+        options, topics = open_batch_topics(options, schema=None)  # a stream that gets rows here is refused later
+        schema = spark_schema(topics, options)
         self._inferred = True
         return schema if table_options is None else with_options(schema, table_options)
 
     @message_first()
     def reader(self, schema: StructType) -> DataSourceReader:
         from pyspark_jjq import versions
-        from pyspark_jjq.read.reader import BatchReader, warn_of_added_key
+        from pyspark_jjq.read.keyed_reads import open_batch_topics
+        from pyspark_jjq.read.reader import BatchReader
         from pyspark_jjq.read.rows import RowFormat
         from pyspark_jjq.session_tables import options_for_read, warn_about_read
-        from pyspark_jjq.stores import open_topics
 
         options = self._parse_options(options_for_read(self.options, schema))
         warn_about_read(self.options, schema)
-        topics = open_topics(options.path, options.selection)
-        warn_of_added_key(topics, options)
+        options, topics = open_batch_topics(options, schema)
         rows = RowFormat.of(topics, schema, options)
         if not options.push_down_predicate:  # Spark rejects a reader with pushFilters unless its own setting is on
             return BatchReader(options, rows)
@@ -89,12 +89,15 @@ class DefaultSource(DataSource):
     def stream_arguments(self, schema: StructType) -> tuple[SourceOptions, RowFormat, list[Topic]]:
         """Check a stream's options and columns, and return the arguments for its reader. The adapter calls this too."""
         from jjq import InvalidArgument
+        from pyspark_jjq.read.keyed_reads import check_stream_choice
         from pyspark_jjq.read.rows import RowFormat
         from pyspark_jjq.session_tables import options_for_read
         from pyspark_jjq.stores import open_topics
 
         options = self._parse_options(options_for_read(self.options, schema))
         topics = open_topics(options.path, options.selection)
+        for topic in topics:
+            check_stream_choice(options, topic)
         if options.latest_by_key:
             # Spark does not say that a schema is for a stream when it asks, so `_deleted` cannot be added
             # automatically.
@@ -102,7 +105,7 @@ class DefaultSource(DataSource):
                 raise InvalidArgument(
                     "on a stream, latestByKey gives each key's last change in a micro-batch, which can be a delete; "
                     "set includeDeletes to get the column _deleted. To join a stream with the current table, use "
-                    "spark.read with latestByKey and liveRead",
+                    "spark.read",
                     option="latestByKey",
                 )
             options = replace(options, include_deletes=True)

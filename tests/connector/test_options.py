@@ -75,18 +75,6 @@ def test_missing_topic_or_path_is_refused_with_advice() -> None:
         parse_source({"subscribe": "flights", "kafka.bootstrap.servers": "host:9092"})
 
 
-def test_checkpoint_location_of_a_read_causes_a_warning(
-    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(options, "_warned_options", set())
-    given = {"path": "p", "topic": "t", "checkpointlocation": "c"}
-    warn_ignored(parse_sink(given).ignored_names)
-    assert caplog.messages == []
-    warn_ignored(parse_source(given).ignored_names)
-    [message] = caplog.messages
-    assert "checkpointLocation" in message
-
-
 def test_kafka_only_options_are_ignored_with_one_warning(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

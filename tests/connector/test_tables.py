@@ -120,17 +120,19 @@ def test_options_copied_from_another_table_are_not_used(given: dict[str, str], r
         session_tables.options_for_read(given, without(removed))
 
 
-def test_a_table_of_an_older_release_is_read_with_a_warning(caplog: pytest.LogCaptureFixture) -> None:
-    older = without(*MARKERS, "jjq.options.marked")
-    assert list(older[0].metadata) == ["jjq.options"]
-    assert session_tables.options_for_read({}, older) == OPTIONS
-    session_tables.warn_about_read({}, older)
-    assert len(caplog.records) == 1
+def test_options_without_any_marker_are_not_used() -> None:
+    """jjq 0.2 wrote no markers, so its tables cannot be told from their copies."""
+    with pytest.raises(InvalidArgument):
+        session_tables.options_for_read({}, without(*MARKERS))
 
 
-def test_only_a_table_read_with_its_own_options_warns(caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.parametrize(("spark_version", "warnings"), [((4, 2), 1), ((4, 3), 0)])
+def test_only_a_table_read_with_its_own_options_warns(
+    spark_version: tuple[int, int], warnings: int, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("pyspark_jjq.versions.SPARK", spark_version)
     session_tables.warn_about_read({}, NOTED)
     session_tables.warn_about_read(OPTIONS, COLUMNS)
     assert not caplog.records
     session_tables.warn_about_read({"where": "delay = 1"}, NOTED)
-    assert len(caplog.records) == 1
+    assert len(caplog.records) == warnings

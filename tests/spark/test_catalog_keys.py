@@ -11,7 +11,6 @@ from pyspark_jjq import Table, lookup
 from pyspark_jjq.auto_merge import AUTO_MERGE
 from pyspark_jjq.versions import SPARK
 from tests.support.spark_catalog import ANN, BOB, CY, await_rows, refused, rows, store, stored
-from tests.support.spark_format import read, session_of
 from tests.support.spark_warnings import jjq_warnings
 
 __all__ = ["jjq_warnings", "store"]
@@ -204,22 +203,6 @@ def test_append_with_auto_merge_needs_the_option_of_the_guide(spark, store, requ
 def test_older_delta_options_name_their_successor(spark, store, option):
     with pytest.raises(Exception, match="skipChangeCommits"):
         spark.readStream.format("jjq").options(**{"topic": "log", option: True}).load(str(store.path))
-
-
-@pytest.mark.parametrize("adapter", [True, False])
-def test_format_read_warns_once_after_a_key_is_added(spark, store, jjq_warnings, adapter):
-    session = session_of(spark, adapter)
-
-    def warning_count(topic, **options):
-        read(session, store, topic=topic, **options).count()
-        return sum("latestByKey" in line for line in jjq_warnings())
-
-    assert warning_count("log") == warning_count("users") == 0
-    spark.sql("ALTER TABLE jjq.log SET TBLPROPERTIES (key 'id')")
-    for options in ({"latestByKey": True}, {"latestByKey": False}, {"readChangeFeed": True}):
-        assert warning_count("log", **options) == 0
-    assert warning_count("log") == 1
-    assert not adapter or warning_count("log") == 1  # without it, each read has a new process
 
 
 def test_overwrite_takes_the_option_that_spark_adds_for_delta_lake(spark, store):

@@ -29,7 +29,7 @@ def test_the_table_is_read_without_a_shuffle(t):
     [
         ("table", ["one", "two", None]),
         pytest.param("frame", ["one", "two", None], marks=pytest.mark.exhaustive),
-        pytest.param("fixed", ["one", None, "one"], marks=pytest.mark.exhaustive),  # as the guide describes
+        pytest.param("fixed", ["one", None, "one"], marks=pytest.mark.exhaustive),  # liveRead=false
     ],
 )
 def test_each_micro_batch_of_a_join_sees_the_current_table(spark, t, tmp_path, static, expected):
@@ -77,5 +77,5 @@ def test_a_table_with_a_base_is_read_and_copied_by_a_stream(t):
     frame = t.frame("users", latestByKey=True, minPartitions=3)
     assert (frame.rdd.getNumPartitions() >= 3, frame.toArrow().sort_by("id").equals(expected)) == (True, True)
     assert [tuple(row) for row in t.frame("users", latestByKey=True, where="id IN (1, 2)").collect()] == [(1, "new")]
-    t.run(t.stream("users", startingOffsets="earliest"), into="copy", key="id")
+    t.run(t.stream("users", latestByKey=False), into="copy", key="id")
     assert t.store.topic("copy").table().sort_by("id").equals(expected)

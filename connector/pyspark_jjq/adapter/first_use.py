@@ -38,6 +38,7 @@ class FirstUse:
     without_point: Sequence[str] = ()  # the table IDs of the topics that are read with liveRead or assign
     starting: str | None = None  # the times that relative boundaries had
     ending: str | None = None
+    latest_by_key: bool = False  # by its option, or as the default for a keyed topic
     layout: Layout = ()
     is_small: bool = False  # reading all rows takes less time than planning a pruned read
 

@@ -1,6 +1,7 @@
 """The reads of `format("jjq")` through the adapter.
 
 A DataFrame's first use fixes its topics, ranges and tasks. The adapter keeps them, as the moment of all its later queries.
+A stream that joins the DataFrame has a first use of its own in each micro-batch.
 """
 
 from __future__ import annotations
@@ -25,12 +26,13 @@ from pyspark_jjq.adapter.scan import QueryReader
 from pyspark_jjq.options.boundaries import Boundary, Instant
 from pyspark_jjq.options.parse import SourceOptions, parse_source, warn_ignored
 from pyspark_jjq.read import ranges, scans
+from pyspark_jjq.read.keyed_reads import open_batch_topics
 from pyspark_jjq.read.layouts import layout_of, of_sizes
 from pyspark_jjq.read.offsets import StreamPosition, TopicPositions
-from pyspark_jjq.read.reader import BatchReader, fill_tasks, warn_of_added_key
+from pyspark_jjq.read.reader import BatchReader, fill_tasks
 from pyspark_jjq.read.rows import RowFormat
 from pyspark_jjq.session_tables import options_for_read, warn_about_read
-from pyspark_jjq.stores import TopicView, fetch_views, open_store, open_topics, pinned_topic, view_of, with_retries
+from pyspark_jjq.stores import TopicView, fetch_views, open_store, pinned_topic, view_of, with_retries
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _NO_COLUMNS = StructType().json()
@@ -74,6 +76,7 @@ class _FixedReader(BatchReader):
     """Reads the topics and ranges of a first use."""
 
     first_use: FirstUse
+    _tasks_watch_streams = False
 
     def _views(self) -> dict[str, TopicView]:
         if self.options.live_read:
@@ -104,14 +107,15 @@ class FormatReader(_FixedReader, QueryReader):
         options = read.options()
         self.first_use = FirstUse.from_json(request["moment"])
         if request["moment"] and not options.live_read:
+            options = replace(options, latest_by_key=self.first_use.latest_by_key)
             topics = _fixed_topics(options, self.first_use)
         else:
-            topics = open_topics(options.path, options.selection)
+            options, topics = open_batch_topics(options, read.schema)
         if not request["moment"]:
             warn_ignored(() if read.is_schema_inferred else options.ignored_names)
             warn_about_read(read.raw_options, read.schema)
-            warn_of_added_key(topics, options)
-            unpruned_rows = RowFormat.of(topics, read.schema, options)
+            is_micro_batch = request["format"].get("micro_batch", False)
+            unpruned_rows = RowFormat.of(topics, read.schema, options, may_be_widened=is_micro_batch)
             self.first_use = with_retries(lambda: _fix_first_use(options, topics, unpruned_rows))
         starting = Instant(self.first_use.starting) if self.first_use.starting else None
         ending = Instant(self.first_use.ending) if self.first_use.ending else None
@@ -122,6 +126,7 @@ class FormatReader(_FixedReader, QueryReader):
         names = {fixed_topic.id: fixed_topic.name for fixed_topic in self.first_use.topics} if topics else {}
         rows = replace(rows, where=None if where == ALWAYS else where, topic_names=names)
         QueryReader.__init__(self, options, rows, list(names), topics)
+        self.is_counted = not options.latest_by_key
         self._pushed_filter = pushed_filter if options.push_down_predicate else None
         if options.live_read:
             self._declared_rows = RowFormat.of(topics, read.schema, without_column_options(options), is_pruned=True)
@@ -188,7 +193,7 @@ def _fix_first_use(options: SourceOptions, topics: Sequence[Topic], unpruned_row
     """Fix a read's topics, times and offsets at its first use, so that later uses get the same rows."""
     table_ids = [topic.row.table_id for topic in topics]
     if options.live_read:
-        return FirstUse(without_point=table_ids)
+        return FirstUse(without_point=table_ids, latest_by_key=options.latest_by_key)
     starting = _absolute_time(options, options.starting)
     ending = _absolute_time(options, options.ending)
     options = replace(options, starting=starting or options.starting, ending=ending or options.ending)
@@ -221,6 +226,7 @@ def _fix_first_use(options: SourceOptions, topics: Sequence[Topic], unpruned_row
         without_point=table_ids if options.selection.assignment else (),
         starting=starting.text if starting else None,
         ending=ending.text if ending else None,
+        latest_by_key=options.latest_by_key,
     )
     return _with_layout(first_use, options, unpruned_rows)
 

@@ -11,6 +11,7 @@ SchemaText = str  # the JSON of a StructType
 class Format(TypedDict, total=False):
     schema: SchemaText
     inferred: bool  # rather than given by the user or a table
+    micro_batch: bool  # the read is in the plan of a stream, which joins it
 
 
 class Request(TypedDict, total=False):

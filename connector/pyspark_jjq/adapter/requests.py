@@ -155,6 +155,10 @@ def scan_merge_target(request: ReadRequest, keys: pa.Table) -> Answer:
     return Answer(reply | {"method": "lookup", "bytes": sum(map(spark_bytes, batches))}, batches)
 
 
+def _answer_first_use(request: ReadRequest) -> Answer:
+    return Answer({"moment": FormatReader(request).first_use.to_json()})
+
+
 def _answer_count(request: ReadRequest) -> Answer:
     reader, moment, _ = _create_reader({**request, "columns": []})
     # A table may have been replaced by a keyed one since Spark loaded it.
@@ -185,11 +189,8 @@ def _open_stream(options: Mapping[str, str], schema: StructType, *, inferred: bo
 def stream_reader(stream: AdapterStream, request: ReadRequest) -> Answer:
     """Return the reader of a micro-batch. If the request has `used`, the reader reads only those columns."""
     rows = stream.rows
-    used_schema = rows.schema
     if "used" in request:
-        used_schema = StructType.fromJson(json.loads(request["used"]))
-        rows = prune_columns(rows, used_schema)
-    stream.use_columns(used_schema)
+        rows = prune_columns(rows, StructType.fromJson(json.loads(request["used"])))
     return Answer(_read_format(request, rows.schema), MicroBatchReader(stream.options, rows, stream.policy))
 
 
@@ -208,6 +209,7 @@ def _answer_stream(request: ReadRequest) -> Answer:
             f"a stream reads changes, not the rows at one time; read the table {CHANGES}.`{table.topic}` of this catalog, "
             f"or `{table.topic}$feed` (readChangeFeed) to get earlier values too"
         )
+    options.setdefault("latestbykey", "false")  # the table's name has chosen the changes
     # Before 4.2, Spark does not say whether it expects the metadata columns after the others.
     column_names = request.get("columns", [*table.schema.names, *table.metadata.names])
     return _open_stream(options, table.select([*column_names, *table.schema.names]), inferred=True, warned=False)
@@ -216,6 +218,7 @@ def _answer_stream(request: ReadRequest) -> Answer:
 _READS: dict[str, Callable[[ReadRequest], Answer]] = {
     "schema": _answer_schema,
     "scan": _answer_scan,
+    "first_use": _answer_first_use,
     "count": _answer_count,
     "size": _answer_size,
     "merge_target": lambda request: Answer(merges.describe_target(request)),

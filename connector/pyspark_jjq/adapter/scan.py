@@ -82,7 +82,7 @@ class QueryReader(BatchReader):
     exact_tasks = False  # the query's result may depend on which task reads a row
     numbered_tasks = False  # like `exact_tasks`, but one task looks up a partition's keys
     is_counted = True  # it has one row for each offset in its range
-    _counts_scans_in_tasks = False
+    _tasks_watch_streams = False
 
     def __init__(
         self,

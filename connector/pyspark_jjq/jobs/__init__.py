@@ -9,7 +9,7 @@ from pyspark_jjq.minimum_spark import require_spark_4
 
 require_spark_4()
 
-from pyspark_jjq.jobs.checks import Refused, column_names, find_topic, has_topic, require_column
+from pyspark_jjq.jobs.checks import Refused, column_names, find_topic, has_topic, require_changes_flag, require_column
 from pyspark_jjq.jobs.files import FileStream, add_file_flags
 from pyspark_jjq.jobs.flags import Parser, instant, local_path, pair, path_or_uri, positive, topic_name
 from pyspark_jjq.jobs.running import (
@@ -40,6 +40,7 @@ __all__ = [
     "pair",
     "path_or_uri",
     "positive",
+    "require_changes_flag",
     "require_column",
     "run",
     "run_query",

@@ -38,6 +38,15 @@ def column_names(topic: jjq.Topic) -> list[str]:
     return [] if topic.schema is None else list(topic.schema.names)
 
 
+def require_changes_flag(topic: jjq.Topic, has_flag: bool) -> None:
+    """Raise Refused for a keyed topic without --changes, in a job that would take its changes for new rows."""
+    if topic.key and not has_flag:
+        raise Refused(
+            f"topic {topic.name!r} is keyed, so its records include old versions and deletes, which have only their key "
+            "and _deleted; pass --changes to process each of them as a record"
+        )
+
+
 def require_column(flag: str, column: str | None, columns: Sequence[str]) -> None:
     """Raise Refused if a flag was given and names none of the columns."""
     if column is not None and column not in columns:

@@ -46,6 +46,11 @@ class Parser(argparse.ArgumentParser):
         text = "continue if unread records were removed, for example by retention; otherwise the job stops"
         self.add_argument("--skip-lost", action="store_true", help=text)
 
+    def add_changes(self) -> None:
+        """Add --changes, for `require_changes_flag`."""
+        text = "accept a keyed topic, whose records include old versions and deletes; a delete has only its key"
+        self.add_argument("--changes", action="store_true", help=text)
+
     def add_output(self) -> None:
         """Add --output, the name of a topic."""
         text = "topic to write; created if missing"

@@ -138,6 +138,7 @@ class SourceOptions:
     change_feed: bool = False
     by_version: bool = False  # it has startingVersion or endingVersion
     live_read: bool = False
+    sets_live_read: bool = False  # to either value
     skip_change_commits: bool = False
     fail_on_new_columns: bool | None = None  # None: only if the query passes on all columns
     push_down_predicate: bool = False
@@ -234,6 +235,7 @@ def parse_source(options: Mapping[str, str]) -> SourceOptions:
         by_version=has_feed_versions(by_name),
         skip_change_commits=_parse_bool(by_name, "skipChangeCommits", False),
         live_read=_parse_bool(by_name, "liveRead", False),
+        sets_live_read="liveread" in by_name,
         fail_on_new_columns=_parse_optional_bool(by_name, "failOnNewColumns"),
         push_down_predicate=_parse_bool(by_name, "pushDownPredicate", False),
         subscriber=check_name(by_name["subscriber"], "subscriber") if "subscriber" in by_name else None,
@@ -355,7 +357,11 @@ def _classify_options(
         elif lower_name.startswith(_KAFKA_PREFIXES):
             ignored_names.append(name)
         elif lower_name == _CHECKPOINT.lower() and operation == "read":
-            ignored_names.append(_CHECKPOINT)
+            raise InvalidArgument(
+                "checkpointLocation has no effect on a read, so the query could not resume from it; move the option "
+                "to writeStream, or remove it if the writer already has one",
+                option=_CHECKPOINT,
+            )
         elif lower_name in other_side_names and lower_name not in _SPARK_OPTIONS:
             side = "read" if operation == "write" else "write"
             raise InvalidArgument(
@@ -400,12 +406,7 @@ def warn_ignored(ignored_names: Sequence[str]) -> None:
 
     Spark parses the options in several processes, so only one of those processes should call this.
     """
-    if _CHECKPOINT in ignored_names and _CHECKPOINT not in _warned_options:
-        _warned_options.add(_CHECKPOINT)
-        log.warning(
-            "checkpointLocation has no effect on a read; set it on writeStream, or the query cannot resume from it"
-        )
-    text = ", ".join(name for name in ignored_names if name != _CHECKPOINT)
+    text = ", ".join(ignored_names)
     if text and text not in _warned_options:
         _warned_options.add(text)
         log.warning("ignoring Kafka client options: %s", text)
@@ -560,7 +561,7 @@ def _parse_seconds(options: Mapping[str, str], option: str, default: float) -> f
     if text is None:
         return default
     match = re.fullmatch(r"([0-9]{1,15})\s*([a-z]*)", text.lower())
-    if match is None or match[2] not in _UNITS_S:
+    if match is None or match[2] not in _UNITS_S or re.search(r"[\d\s]M$", text):  # M may mean months
         raise InvalidArgument(
             f"{option} must be a number with us, ms, s, m, h or d, such as 15m or 30s, not {short_repr(text)}"
         )

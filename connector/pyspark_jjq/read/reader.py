@@ -7,7 +7,6 @@ store itself.
 from __future__ import annotations
 
 import contextlib
-import functools
 import itertools
 import logging
 import zlib
@@ -43,6 +42,7 @@ from pyspark_jjq.read.event_time.redactions import report_erased_times
 from pyspark_jjq.read.offsets import StreamPosition, TopicPositions
 from pyspark_jjq.read.planning import PACKED_BYTES, TASK_BYTES_MAX
 from pyspark_jjq.read.rows import RowFormat
+from pyspark_jjq.read.stale_plans import PlannedState
 from pyspark_jjq.stores import (
     TopicView,
     fetch_views,
@@ -62,6 +62,7 @@ _log = logging.getLogger("jjq.spark")
 
 class _Task(InputPartition):
     large_table: str | None = None  # set in the first task of a scan; see `repeated_scans`
+    planned_state: PlannedState | None = None  # set in the first task without the adapter; see `stale_plans`
 
 
 class SlicePartition(_Task):
@@ -243,24 +244,6 @@ def _read_times(
         report_erased_times(_open_in_task(options).topic_by_id(slices[0].topic_id), times, read_ranges, policy)
 
 
-def warn_of_added_key(topics: Sequence[Topic], options: SourceOptions) -> None:
-    """Warn that a batch read may still expect the rows that a table had without its key, and not their changes."""
-    if options.sets_latest_by_key or options.change_feed or options.starting not in (None, EARLIEST):
-        return
-    for topic in topics:
-        if topic.key and "key" in topic.row.swap.changed_settings:
-            _warn_of_changes(topic.id, topic.name)
-
-
-@functools.lru_cache(1024)
-def _warn_of_changes(topic_id: str, name: str) -> None:
-    _log.warning(
-        'topic %r has been given a key, so this format("jjq") read includes old versions of its rows, and deletes. For '
-        'its current rows, add .option("latestByKey", True); for its changes without this warning, set that to False',
-        name,
-    )
-
-
 def _range_of(table: Divided) -> Slice:
     """Return the offset range of a scan before pruning. A lookup counts as one offset."""
     scan_task = table.part
@@ -283,7 +266,8 @@ class BatchReader(DataSourceReader):
     _pushed_filter: Predicate | None = None  # the query's filters, with pushDownPredicate
     _declared_rows: RowFormat | None = None  # all columns of the DataFrame, if `rows` has only those of one query
     _is_reused = True  # Spark may run its tasks again in a later query
-    _counts_scans_in_tasks = True  # see `repeated_scans`
+    _tasks_watch_streams = True  # only the adapter can do so on the driver; see `repeated_scans` and `stale_plans`
+    _planned_state: PlannedState | None = None
     large_table: str | None = None  # the large keyed table that the planned tasks scan
 
     def __init__(self, options: SourceOptions, rows: RowFormat, *, with_base: bool = False) -> None:
@@ -306,8 +290,12 @@ class BatchReader(DataSourceReader):
         tasks = with_retries(self._plan_tasks)
         if self.options.live_read:
             tasks = self._live_tasks(tasks)
-        if tasks and self.large_table is not None and self._counts_scans_in_tasks:
-            cast(_Task, tasks[0]).large_table = self.large_table
+        if self._planned_state is not None and not tasks:  # an empty table can gain rows too
+            tasks = [SlicePartition((), topics={})]
+        if tasks and self._tasks_watch_streams:
+            first_task = cast(_Task, tasks[0])
+            first_task.large_table = self.large_table
+            first_task.planned_state = self._planned_state
         return tasks
 
     def _live_tasks(self, tasks: Sequence[InputPartition]) -> list[InputPartition]:
@@ -361,6 +349,8 @@ class BatchReader(DataSourceReader):
         options = self.options
         policy = ranges.LossPolicy(self.options.fail_on_data_loss)
         views = self._views()
+        if self._tasks_watch_streams:
+            self._planned_state = PlannedState.of(options, views)
         slices: list[list[Slice]] = []
         table_scans: list[Divided] = []
         self._unpruned_ranges: list[Slice] = []  # the range of each partition of `slices`
@@ -473,6 +463,9 @@ class BatchReader(DataSourceReader):
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
         if isinstance(partition, _Task) and partition.large_table is not None:
             repeated_scans.record_in_task(partition.large_table)
+        if isinstance(partition, _Task) and partition.planned_state is not None:
+            with message_first():
+                partition.planned_state.check_in_task(self.options)
         tasks = [partition]
         if isinstance(partition, LivePartition):
             with message_first():

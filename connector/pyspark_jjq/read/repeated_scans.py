@@ -52,15 +52,22 @@ def warn(topic: str) -> None:
     )
 
 
-def record_in_task(topic: str) -> None:
-    """Warn once in each executor, when a second micro-batch of a query scans the table."""
+def micro_batch_of_task() -> tuple[str, str] | None:
+    """Return the IDs of the streaming query and micro-batch that run this task, or None outside a stream."""
     task = TaskContext.get()
     if task is None:
-        return
+        return None
     query_id = task.getLocalProperty("sql.streaming.queryId")
     batch_id = task.getLocalProperty("streaming.sql.batchId")
-    if query_id is None or batch_id is None:
+    return None if query_id is None or batch_id is None else (query_id, batch_id)
+
+
+def record_in_task(topic: str) -> None:
+    """Warn once in each executor, when a second micro-batch of a query scans the table."""
+    micro_batch = micro_batch_of_task()
+    if micro_batch is None:
         return
+    query_id, batch_id = micro_batch
     # Any of the executor's Python workers may run this task, so the first batch ID is kept in a file. Spark removes the
     # file with the executor's directory.
     digest = hashlib.sha256(f"{query_id} {topic}".encode()).hexdigest()

@@ -194,6 +194,12 @@ def _parse_filter(options: SourceOptions, fields: Mapping[str, StructField]) -> 
     return parse_where(options.where, ArrowFields(fields), limited=False, doubled_quotes=versions.SPARK >= (4, 1))
 
 
+def filter_column_names(topics: Sequence[Topic], options: SourceOptions) -> set[str]:
+    """Return the names of the top-level columns that the option `where` tests."""
+    where = _parse_filter(options, _ReadableColumns(topics, options.change_feed))
+    return set() if where is None else {path[0] for path in column_paths(where)}
+
+
 def _describe_topics(topics: Sequence[Topic]) -> str:
     return f"topic {topics[0].name!r}" if topics else "a topic without a schema"
 
@@ -221,13 +227,15 @@ class RowFormat:
         *,
         is_schema_inferred: bool = False,
         is_pruned: bool = False,
+        may_be_widened: bool = False,
     ) -> RowFormat:
         """Return the row format for `schema`, after checking it against the topics and options.
 
         The schema may come from the user. Raises InvalidArgument if it does not fit.
 
         If a pattern matches no topic yet, the schema defines the columns that future topics must have. A pruned schema
-        has the columns that a query uses of a catalog's table, so it may lack `_deleted`.
+        has the columns that a query uses of a catalog's table, so it may lack `_deleted`. With `may_be_widened`, the
+        schema keeps its types if the topic's have been widened, as that of a table does.
         """
         names = schema.fieldNames()
         if not names:
@@ -255,7 +263,7 @@ class RowFormat:
                 schema,
                 fields,
                 _describe_topics(topics),
-                table=is_pruned or is_table(schema),
+                table=is_pruned or may_be_widened or is_table(schema),
                 inferred=is_schema_inferred,
             )
         else:

@@ -3,8 +3,10 @@ package jjq.spark.format;
 import com.fasterxml.jackson.databind.node.ObjectNode;
 import java.util.HashMap;
 import java.util.Map;
+import java.util.WeakHashMap;
 import jjq.spark.host.Call;
 import jjq.spark.host.Host;
+import jjq.spark.internals.RunningQuery;
 import jjq.spark.read.TopicScanBuilder;
 import jjq.spark.table.BaseTable;
 import jjq.spark.table.FirstUse;
@@ -31,16 +33,16 @@ import org.apache.spark.sql.util.CaseInsensitiveStringMap;
 final class FormatTable extends BaseTable {
   private static final String SETTING = "spark.jjq.formatAdapter";
   private static final String SAVED_OPTIONS = "jjq.options"; // see session_tables.py
-  private static final String[] NOT_COUNTED = {
-    "where", "latestByKey", "readChangeFeed", "liveRead"
-  };
+  private static final String[] NOT_COUNTED = {"where", "readChangeFeed", "liveRead"};
+  private static final long NO_BATCH = -1;
 
   private final Transform[] partitioning; // a batch write's partitionBy
   private final boolean isInferred;
   private final Format format;
   private final String topics;
-  private final Map<Object, Object> moments =
-      new HashMap<Object, Object>(); // by the options of a read
+  private final FirstUses firstUses = new FirstUses(NO_BATCH);
+  private final Map<Object, Object> microBatchUses =
+      new WeakHashMap<Object, Object>(); // by the streaming query that joins the table
   private Boolean isAdapted; // at the first use
 
   FormatTable(
@@ -99,27 +101,49 @@ final class FormatTable extends BaseTable {
     if (!isAdapted()) {
       return ((SupportsRead) plain()).newScanBuilder(options);
     }
+    String savedOptions = savedOptions();
+    boolean hasSavedOptions = !savedOptions.isEmpty();
+    boolean setsLiveRead =
+        options.containsKey("liveRead") || savedOptions.matches("(?i).*\"liveRead\":.*");
+    boolean isReadAnew = !setsLiveRead && RunningQuery.isPlanningMicroBatch();
+    FirstUse moment = isReadAnew ? microBatchMoment(options) : moment(options);
     ObjectNode arguments = arguments(options);
-    arguments.putObject("format").put("schema", schema.json()).put("inferred", isInferred);
-    boolean hasSavedOptions = false;
-    for (StructField field : schema.fields()) {
-      hasSavedOptions |= field.metadata().contains(SAVED_OPTIONS);
-    }
+    ObjectNode description = arguments.putObject("format");
+    description.put("schema", schema.json()).put("inferred", isInferred);
+    description.put("micro_batch", isReadAnew);
     // Spark asks for a count while it plans, which must not fix the DataFrame before an action.
-    boolean counted = !hasSavedOptions && (moment(options).isFixed() || TableReads.isRunning(this));
+    boolean counted = !hasSavedOptions && (isReadAnew || moment.isFixed() || TableReads.isRunning(this));
     for (String option : NOT_COUNTED) {
       counted &= !options.containsKey(option);
     }
     return new TopicScanBuilder(
-        this, arguments, counted, hasSavedOptions || options.containsKey("where"), moment(options));
+        this, arguments, counted, hasSavedOptions || options.containsKey("where"), moment);
+  }
+
+  /** Returns the JSON of the options of a table in Spark's own catalog, or else empty text. */
+  private String savedOptions() {
+    for (StructField field : schema.fields()) {
+      if (field.metadata().contains(SAVED_OPTIONS)) {
+        return field.metadata().getString(SAVED_OPTIONS);
+      }
+    }
+    return "";
   }
 
   /** All queries of a DataFrame share a moment, so its first use fixes its rows. */
   synchronized FirstUse moment(CaseInsensitiveStringMap options) {
-    if (!moments.containsKey(options)) {
-      moments.put(options, new FirstUse());
+    return firstUses.of(options);
+  }
+
+  /** The scans of one micro-batch share a moment, which does not affect the DataFrame's own. */
+  private synchronized FirstUse microBatchMoment(CaseInsensitiveStringMap options) {
+    Object query = RunningQuery.current();
+    FirstUses uses = (FirstUses) microBatchUses.get(query);
+    if (uses == null || uses.batch != RunningQuery.batch()) {
+      uses = new FirstUses(RunningQuery.batch());
+      microBatchUses.put(query, uses);
     }
-    return (FirstUse) moments.get(options);
+    return uses.of(options);
   }
 
   @Override
@@ -155,4 +179,21 @@ final class FormatTable extends BaseTable {
 
   @Override
   public void committed() {}
+
+  /** The moments of a table's reads, either in one micro-batch or outside any. */
+  private static final class FirstUses {
+    final long batch;
+    private final Map<Object, Object> byOptions = new HashMap<Object, Object>();
+
+    FirstUses(long batch) {
+      this.batch = batch;
+    }
+
+    FirstUse of(CaseInsensitiveStringMap options) {
+      if (!byOptions.containsKey(options)) {
+        byOptions.put(options, new FirstUse(batch != NO_BATCH));
+      }
+      return (FirstUse) byOptions.get(options);
+    }
+  }
 }

@@ -9,11 +9,13 @@ import java.util.List;
 import java.util.Map;
 import java.util.UUID;
 import org.apache.hadoop.fs.Path;
+import org.apache.spark.sql.catalyst.QueryPlanningTracker;
 import org.apache.spark.sql.catalyst.plans.logical.Aggregate;
 import org.apache.spark.sql.catalyst.plans.logical.LogicalPlan;
 import org.apache.spark.sql.classic.SparkSession;
 import org.apache.spark.sql.connector.read.streaming.MicroBatchStream;
 import org.apache.spark.sql.connector.read.streaming.Offset;
+import org.apache.spark.sql.execution.QueryExecution;
 import scala.jdk.javaapi.CollectionConverters;
 
 /**
@@ -68,6 +70,20 @@ public final class RunningQuery {
     boolean isCurrent =
         execution != null && ((Long) property(execution, "currentBatchId")).longValue() == batch();
     return isCurrent ? (LogicalPlan) property(execution, "optimizedPlan") : null;
+  }
+
+  /**
+   * Whether this thread plans a streaming query's own micro-batch. The function of foreachBatch
+   * runs its statements in the same thread, but each has its own tracker. Another sink may plan the
+   * micro-batch again, as Delta Lake's does.
+   */
+  public static boolean isPlanningMicroBatch() {
+    Object query = current();
+    if (query == null || !hasForeachBatchSink(query)) {
+      return query != null;
+    }
+    QueryExecution microBatch = (QueryExecution) property(query, "lastExecution");
+    return microBatch != null && QueryPlanningTracker.get().contains(microBatch.tracker());
   }
 
   /** The sources that Spark polls. One that the plan uses twice is listed twice. */

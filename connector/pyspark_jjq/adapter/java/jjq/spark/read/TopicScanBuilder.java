@@ -132,6 +132,9 @@ public final class TopicScanBuilder
       return false;
     }
     counts = counted && functions.length == 1 && functions[0] instanceof CountStar;
+    if (counts && fixed != null) { // offsets do not give the number of a table's current rows
+      counts = !fixed.isLatestByKey(arguments);
+    }
     ArrayNode firstRows = arguments.arrayNode();
     for (AggregateFunc function : functions) {
       if (!(function instanceof Min || function instanceof Max)

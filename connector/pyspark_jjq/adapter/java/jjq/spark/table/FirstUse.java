@@ -10,15 +10,28 @@ import org.apache.spark.sql.types.StructType;
 
 /**
  * The moment that all queries of a DataFrame of format("jjq") share. Its first action fixes it; see
- * first_use.py.
+ * first_use.py. A stream that joins the DataFrame has another in each micro-batch.
  */
 public final class FirstUse extends Moment {
   private final Set<Object> columns = new TreeSet<Object>(); // of all scans so far
+  private final boolean isOfMicroBatch; // which Spark always runs after it has planned it
   private int scans;
   private ObjectNode postponed; // the last request before the first action
 
+  public FirstUse(boolean isOfMicroBatch) {
+    this.isOfMicroBatch = isOfMicroBatch;
+  }
+
   public boolean isFixed() {
     return ends().size() > 0;
+  }
+
+  /** Whether the DataFrame has only the latest record of each key. Asking fixes its rows. */
+  public synchronized boolean isLatestByKey(ObjectNode arguments) {
+    if (!isFixed()) {
+      keep(new Call("first_use", addTo(arguments)).answer());
+    }
+    return ends().get("latest_by_key").asBoolean();
   }
 
   public synchronized void addScan(StructType schema) {
@@ -32,7 +45,7 @@ public final class FirstUse extends Moment {
    */
   @Override
   public synchronized Call ask(String operation, ObjectNode arguments, boolean isAction) {
-    if (!isAction && !isFixed()) {
+    if (!isAction && !isOfMicroBatch && !isFixed()) {
       postponed = arguments;
       return new Call(operation, addTo(arguments));
     }

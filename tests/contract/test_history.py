@@ -188,7 +188,8 @@ def test_the_base_stays_without_a_history_and_goes_with_empty(store):
 
 
 def test_records_that_expired_before_the_history_are_still_reported(store):
-    topic = create(store, history=None, retention="1 ms")
+    with allowing_keyed_retention():
+        topic = create(store, history=None, retention="1 ms")
     push(topic, "lost", [1])
     time.sleep(0.003)
     store.maintain()

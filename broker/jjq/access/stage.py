@@ -97,6 +97,8 @@ class Stage(metaclass=_BackendDispatch):
             self._default_partition if default_partition is None else check_int(default_partition, "default_partition")
         )
         merge = check_bool(merge_schema, "merge_schema")
+        if hasattr(type(data), "_records_to_copy"):  # a `Topic`, which this layer cannot import
+            data = data._records_to_copy()
         table = to_table(data, schema)
         while True:
             try:

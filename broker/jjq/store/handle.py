@@ -540,7 +540,8 @@ class Store(AsyncClosing, HidesInternals):
         this topic is returned at its current position, unless `on_data_loss` conflicts.
 
         Raises SubscriberExists, TopicNotFound, InvalidName, InvalidArgument, OffsetOutOfRange, or DataLoss for an
-        expired start.
+        expired start. So does a start within the base of a topic with a `history`: start at `latest`, and then load
+        `Topic.table`.
         """
         return self._open(write=True).create_subscriber(
             check_name(topic, "topic"),

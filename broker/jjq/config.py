@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping, Sequence
+import math
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, fields, replace
 from datetime import timedelta
 from typing import Any
@@ -12,7 +13,7 @@ from jjq.base.checks import check_bool, check_int, parse_size, short_repr
 from jjq.base.clock import format_duration, parse_duration
 from jjq.base.pickling import loads_older_pickles
 from jjq.base.suggestions import did_you_mean
-from jjq.errors import InvalidArgument
+from jjq.errors import Hint, InvalidArgument
 from jjq.model import check_name
 
 SYNC_MODES = ("always", "interval", "none")
@@ -20,6 +21,7 @@ TIMESTAMPS = ("broker", "producer")
 WHEN_FULL = ("drop_oldest", "drop_newest", "refuse")
 CLEANUP_POLICIES = ("delete", "compact")
 COMPRESSIONS = (None, "lz4", "zstd")
+RETENTION_FIELDS = ("retention_us", "retention_bytes", "retention_segments")
 DEFAULT_COMPRESSION = "zstd"  # of new topics
 MAX_PARTITIONS = 1024
 MAX_RECORD_BYTES = (1 << 31) - (1 << 20)
@@ -28,6 +30,7 @@ DAY_US = 86_400_000_000
 GRACE_US = 600_000_000  # how long a file outlives its catalog row, so that planned reads can finish
 REWRITTEN_GRACE_US = 10_000_000  # the same for a local file that maintenance has rewritten; its readers plan again
 EMPTIED = "emptied"  # an entry beside a topic's stored settings: the time and end offsets of its last `empty`
+FROM_PUBLISH = "from_publish"  # such an entry of a topic that is ephemeral only because `publish` created it
 HAD_HISTORY = "had_history"  # an entry beside a topic's stored settings
 _TYPES_CHANGED = "upgrade jjq (column types changed): "  # refused by 0.1.0
 _KEYED = "upgrade jjq (keyed topic): "  # refused by 0.1.0 and 0.2.0
@@ -53,7 +56,8 @@ class TopicConfig:
     segment_bytes, segment_rows, segment_age_us: a new segment starts when any of these is reached. The default age
         is one day, or a seventh of the retention or history if that is less.
     retention_us, retention_bytes, retention_segments: the oldest segments beyond these limits are deleted. Age is
-        measured from the append. The active segment counts towards the limits but is kept.
+        measured from the append. The active segment counts towards the limits but is kept. A topic with a key takes
+        a history instead.
     retention_waits: the subscribers and channels whose unread records retention must keep, or True for all.
     local_retention_us, local_retention_bytes: archived segments beyond these limits leave the local disk and are read
         from the cold store. With 0 bytes, they leave as soon as they are archived.
@@ -134,7 +138,7 @@ class TopicConfig:
             )
         if self.history_us is not None and any(limits):
             raise InvalidArgument(
-                "history keeps every current row, but retention and ephemeral topics do not; remove one of the two"
+                "history keeps every current row, so a topic with a history cannot have a retention or be ephemeral"
             )
         if self.max_records is not None and not self.ephemeral:
             raise InvalidArgument("max_records is for ephemeral topics; use retention or retention_bytes instead")
@@ -166,6 +170,11 @@ class TopicConfig:
     def history_step_us(self) -> int:
         """The precision with which maintenance applies the history."""
         return DAY_US if self.history_us is None else max(1, min(DAY_US, self.history_us // 7))
+
+    @property
+    def unread_age_limit_us(self) -> int | None:
+        """The age at which a record may be removed although a channel has not read it, if there is such a limit."""
+        return None if self.retention_waits else self.retention_us or self.history_us
 
     @property
     def delete_retention_us(self) -> int:
@@ -245,17 +254,34 @@ def to_stored_settings(settings: Mapping[str, Any], *, types_changed: bool = Fal
     return {**settings, "sync": prefix + TopicConfig.from_dict(settings).sync} if prefix else dict(settings)
 
 
-def retention_warning(name: str, config: TopicConfig, settings: Mapping[str, Any]) -> str | None:
-    """Return a warning if `settings`, which have led to `config`, let retention delete a keyed topic's current rows."""
-    has_limit = config.retention_us or config.retention_bytes or config.retention_segments
-    is_requested = any(
-        settings.get(setting) for setting in ("key", "retention", "retention_bytes", "retention_segments")
-    )
-    if not (config.key and has_limit and is_requested):
-        return None
-    return (
-        f"topic {name!r} has a key, and retention also deletes its current rows, after which reads of its table fail; "
-        "to delete only replaced and deleted rows, remove the retention and set `history` instead"
+def check_keyed_retention(name: str, config: TopicConfig, earlier_configs: Iterable[TopicConfig] = ()) -> None:
+    """Refuse a new retention on a keyed topic, because it deletes current rows and makes the table unreadable.
+
+    `earlier_configs` are the settings that the topic has now, or had before a replacement. The retention is not new if
+    one of them has a key and kept no more records.
+    """
+    limits = {field: limit for field in RETENTION_FIELDS if (limit := getattr(config, field))}
+    if not (config.key and limits):
+        return
+    for earlier in earlier_configs:
+        if earlier.key and all(limit >= (getattr(earlier, field) or math.inf) for field, limit in limits.items()):
+            return
+    names = [field.removesuffix("_us") for field in limits]
+    arguments = ", ".join(f"{setting}=None" for setting in names)
+    flags = " ".join(f"--{setting.replace('_', '-')} none" for setting in names)
+    fields_to_clear = ", ".join(f'"{setting}": null' for setting in names)
+    properties = ", ".join(f"{setting} 'none'" for setting in names)
+    purpose = "to delete only replaced and deleted rows"
+    raise InvalidArgument(
+        f"topic {name!r} cannot have a key and a new or lower {' or '.join(names)}, which would delete current rows "
+        "and make its table unreadable",
+        topic=name,
+        hint=Hint(
+            f'pass {arguments}, and {purpose}, history="7 days"',
+            cli=f"use {flags}, and {purpose}, --history 7d",
+            http=f'set {fields_to_clear}, and {purpose}, "history": "7 days"',
+            spark=f"set {properties}, and {purpose}, the table property history '7 days'",
+        ),
     )
 
 

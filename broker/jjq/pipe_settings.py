@@ -118,6 +118,8 @@ class PipeSettings(Decoding):
         stored = stored | {"on_error": "rescue"} if stored.get("rescue") else stored
         stored = stored | {"format": DEBEZIUM} if stored.get(DEBEZIUM) else stored
         stored = stored | stored.get(PROTOBUF, {})
+        if (history := (stored.get("history") or "").strip()).endswith("M"):  # minutes, up to release 0.17.0
+            stored["history"] = history.lower()
         return cls(**{field.name: stored[field.name] for field in fields(cls) if field.name in stored})
 
     def to_dict(self) -> dict[str, Any]:

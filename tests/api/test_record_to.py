@@ -188,10 +188,10 @@ def holder(annotation):
 def round_trip(tmp_path):
     with jjq.open(tmp_path, maintenance=False) as store:
 
-        def run(sent):
+        def run(sent, pushed_as=None):
             topic = store.create_topic(f"t{len(store.topics())}", schema=type(sent), sync="none")
             topic.push(sent)
-            return store.create_subscriber(topic.name).pop().to(type(sent))
+            return store.create_subscriber(topic.name).pop().to(type(sent), pushed_as=pushed_as)
 
         yield run
 
@@ -256,7 +256,7 @@ def test_converting_validator_is_refused_until_a_serializer_undoes_it(round_trip
 
     with pytest.raises(jjq.SchemaMismatch):
         round_trip(Payment(cents=5))
-    assert round_trip(Reversible(cents=5)).cents == round_trip(Whole(cents=5)).cents == 500
+    assert round_trip(Reversible(cents=5), "object").cents == round_trip(Whole(cents=5), "object").cents == 500
 
 
 def test_post_init_that_modifies_a_field_again_is_refused(round_trip):
@@ -368,12 +368,9 @@ def test_pushed_as_decides_whether_values_are_converted(kind, given, caplog):
         record({"x": given}).to(kind, pushed_as=dict)
 
 
-@pytest.mark.parametrize(
-    ("kind", "stored", "expected"),
-    [(validated(str, html.unescape), "&lt;", "<"), (model(pydantic.Base64Str), "aGVsbG8=", "aGVsbG8=")],
-)
-def test_guess_between_object_and_dict_is_logged_once(kind, stored, expected, caplog):
-    assert [record({"x": stored}).to(kind).x for _ in range(2)] == [expected] * 2
+def test_normalization_is_logged_once(caplog):
+    kind = validated(str, html.unescape)
+    assert [record({"x": "&lt;"}).to(kind).x for _ in range(2)] == ["<"] * 2
     assert [entry.levelname for entry in caplog.records] == ["WARNING"]
 
 
@@ -386,6 +383,14 @@ def test_union_of_two_forms_of_one_value_takes_the_first(round_trip, union, valu
     assert [entry.levelname for entry in caplog.records] == ["WARNING"]
     with pytest.raises(jjq.SchemaMismatch):
         record({"x": list(value) if isinstance(value, tuple) else str(value)}).to(kind, pushed_as="object")
+
+
+def test_value_that_may_be_converted_already_needs_pushed_as():
+    kind, stored = model(pydantic.Base64Str), record({"x": "aGVsbG8="})
+    with pytest.raises(jjq.SchemaMismatch):
+        stored.to(kind)
+    assert stored.to(kind, pushed_as="object").x == "aGVsbG8="
+    assert stored.to(kind, pushed_as="dict").x == "hello"
 
 
 @pytest.mark.parametrize(
@@ -406,19 +411,22 @@ def test_json_text_that_could_be_the_value_itself_is_logged(annotation, stored, 
         assert record({"x": stored}).to(kind, pushed_as="object").x == stored
 
 
-def test_excluded_field_is_stored_with_one_warning(round_trip, caplog):
-    secret = model(str, pydantic.Field(exclude=True))
-    assert round_trip(holder(secret)(secret(x="nested"))).x.x == "nested"
-    assert round_trip(secret(x="again")).x == "again"
-    assert [record.args[1] for record in caplog.records] == ["'x'"]
-
-
-@pytest.mark.parametrize(("annotation", "default", "expected"), [(int, 5, 5), (int | None, 5, None), (int, None, None)])
-def test_pushed_none_that_will_become_a_default_is_logged(round_trip, annotation, default, expected, caplog):
+@pytest.mark.parametrize(("annotation", "default"), [(int | None, 5), (int, None)])
+def test_pushed_none_comes_back(round_trip, annotation, default):
     plain = dataclasses.make_dataclass("Plain", [("x", annotation, default)])
-    assert round_trip(holder(plain)(plain(None))).x.x == round_trip(plain(None)).x == expected
-    assert round_trip(model(annotation, default).model_construct(x=None)).x == expected
-    assert len(caplog.records) == (0 if expected is None else 2)
+    assert round_trip(holder(plain)(plain(None))).x.x is None
+    assert round_trip(plain(None)).x is None
+    assert round_trip(model(annotation, default).model_construct(x=None)).x is None
+
+
+def test_none_that_would_come_back_as_a_default_is_refused(tmp_path):
+    plain = dataclasses.make_dataclass("Plain", [("x", int, 5)])
+    with jjq.open(tmp_path, maintenance=False) as store:
+        topic = store.create_topic("t", schema={"x": int, "inner": plain})
+        for row in (plain(None), {"inner": plain(None)}, model(int, 5).model_construct(x=None)):
+            with pytest.raises(jjq.SchemaMismatch):
+                topic.push(row)
+        assert topic.offsets()[0].end == 0
 
 
 @pytest.mark.parametrize("shape", ["{}", "list<{}>", "map<string,{}>", "struct<inner:{}>"])

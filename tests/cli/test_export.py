@@ -138,7 +138,11 @@ def test_export_that_cannot_be_recognised_or_restored_is_reported(cli: Cli) -> N
     cli.run("export", "t", "all.csv", said=True)
     assert "line 3" in cli.error("push", "copy", "all.csv")
     cli.run("export", "t", "first.csv", "--end", "1", said=True)
-    assert "--raw" in cli.run("push", "copy", "first.csv", said=True).stderr
+    before = records(cli, "copy")
+    assert "--raw" in cli.error("push", "copy", "first.csv")
+    cli.run("export", "t", "raw.csv", "--end", "1", "--raw")
+    cli.run("push", "copy", "raw.csv")
+    assert records(cli, "copy") == [*before, (b"a", b"=1")]
 
 
 def test_where_selects_rows(cli: Cli) -> None:

@@ -7,13 +7,13 @@ import pytest
 pytestmark = pytest.mark.sampled(2, fast=1)
 
 
-def test_retention_on_a_keyed_topic_gets_a_warning(cli):
-    create = ("topic", "create", "--column", "id:int64", "--retention", "1d")
-    assert cli.run(*create, "events").stderr == ""
-    assert "history" in cli.run(*create, "users", "--key", "id", said=True).stderr
-    assert "history" in cli.run("topic", "alter", "users", "--retention", "2d", said=True).stderr
-    assert cli.run("topic", "alter", "users", "--sync", "none").stderr == ""
-    assert cli.run("topic", "alter", "users", "--retention", "none", "--history", "1d").stderr == ""
+def test_retention_on_a_keyed_topic_is_refused_with_flags_that_work(cli):
+    create = ("topic", "create", "users", "--column", "id:int64", "--key", "id")
+    error = cli.run(*create, "--retention", "1d", code=2).stderr
+    cli.run(*create, *" ".join(re.findall(r"--[a-z-]+ \w+", error)).split())
+    with cli.open() as store:
+        config = store.topic("users").config
+    assert (config.retention_us, config.history_us) == (None, 7 * 86_400_000_000)
 
 
 def test_get_without_keys_names_commands_that_add_a_key_or_print_the_records(cli):

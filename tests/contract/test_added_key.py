@@ -144,16 +144,13 @@ def test_every_acknowledged_push_survives_a_concurrent_key(store):
     assert sorted(store.topic("t").table()["id"].to_pylist()) == acknowledged
 
 
-def test_other_record_keys_and_a_retention_are_warned_of(store, caplog):
+def test_other_record_keys_are_warned_of(store, caplog):
     store.create_topic("same", schema=STOCK.schema).push_table(STOCK, key="id")
     store.alter_topic("same", key="id")
     assert not caplog.records
     store.create_topic("other", schema=STOCK.schema).push_table(STOCK, key="units")
     store.alter_topic("other", key="id")
     assert len(caplog.records) == 1
-    store.create_topic("expiring", schema=STOCK.schema, retention="7 days")
-    store.alter_topic("expiring", key="id", retention="7 days")
-    assert any("again" in record.getMessage() for record in caplog.records[1:])
 
 
 @pytest.mark.parametrize(
@@ -162,8 +159,9 @@ def test_other_record_keys_and_a_retention_are_warned_of(store, caplog):
 def test_retention_refuses_a_key_until_the_call_removes_it(store, name, limit):
     store.create_topic("t", schema=STOCK.schema, **{name: limit}).push_table(STOCK)
     before = state(store)
-    with pytest.raises(jjq.InvalidArgument):
-        store.alter_topic("t", key="id")
+    for repeated in ({}, {name: limit}):
+        with pytest.raises(jjq.InvalidArgument):
+            store.alter_topic("t", key="id", **repeated)
     assert state(store) == before
     assert store.alter_topic("t", key="id", **{name: None}).get(71) == {"id": 71, "units": 7}
 

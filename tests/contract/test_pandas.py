@@ -4,6 +4,8 @@ import pandas as pd
 import pyarrow as pa
 import pytest
 
+import jjq
+
 LARGE = 2**53 + 1  # the smallest positive integer that a float cannot hold
 
 
@@ -47,12 +49,13 @@ def test_columns_that_need_no_rounding_keep_their_numeric_dtypes(store):
 
 
 @pytest.mark.parametrize("labels", [pd.date_range("2024-03-25", periods=2), pd.Index(["a", "b"])])
-def test_dropping_an_unnamed_index_warns_unless_it_holds_row_numbers(store, caplog, labels):
+def test_unnamed_index_is_refused_unless_it_holds_row_numbers(store, labels):
     frame = pd.DataFrame({"x": [1, 2]}, index=labels)
     topic = store.create_topic("t", schema=frame.rename_axis("label"))
     topic.push_table(frame.rename_axis("label"))
     topic.push_table(frame.reset_index(drop=True).iloc[[1, 0]])
-    assert caplog.records == []
-    topic.push_table(frame)
-    assert [(each.name, each.levelname) for each in caplog.records] == [("jjq.pushing", "WARNING")]
+    topic.push_table(frame.set_axis(pd.Index([7, 3], dtype=object)))
+    for push in (topic.push_table, lambda rows: store.overwrite_topic("t", rows)):
+        with pytest.raises(jjq.SchemaMismatch):
+            push(frame)
     assert topic.read().read_all()["label"].to_pylist() == [*labels, *[None] * 4]

@@ -121,12 +121,13 @@ def test_parquet_rows_are_counted_by_row_group(tmp_path):
 
 
 @pytest.mark.parametrize("write", ["to_parquet", "to_feather"])
-def test_named_pandas_range_index_is_a_column(tmp_path, capsys, write):
+def test_named_pandas_range_index_is_a_column(tmp_path, write):
     pandas, path = pytest.importorskip("pandas"), tmp_path / "in"
     getattr(pandas.DataFrame({"n": [1, 2, 3]}, pandas.RangeIndex(10, 4, -2, name="rank")), write)(path)
     assert load(path, batch_bytes=8).to_pydict() == {"n": [1, 2, 3], "rank": [10, 8, 6]}
-    assert load(path, columns="n:int64").to_pydict() == {"n": [1, 2, 3]}
-    assert "'rank'" in capsys.readouterr().out
+    with pytest.raises(SchemaMismatch, match="--drop rank"):
+        load(path, columns="n:int64")
+    assert load(path, columns="n:int64", drop=("rank",)).to_pydict() == {"n": [1, 2, 3]}
 
 
 def test_empty_lists_take_their_type_from_another_file_or_are_text(tmp_path):
@@ -172,12 +173,14 @@ def test_values_may_be_joined_files(tmp_path, suffix):
     assert load(tmp_path / f"in.{suffix}", encoded(table, suffix)) == table
 
 
-@pytest.mark.parametrize(("index", "reported"), [(["nut", "bolt"], True), ([7, 3], False)])
-def test_omitted_pandas_index_is_reported_unless_it_is_row_numbers(tmp_path, capsys, index, reported):
-    path = tmp_path / "in.parquet"
-    assert load(path, encoded(pa.table({"n": [1, 2], "__index_level_0__": index}), "parquet")).column_names == ["n"]
-    assert ("--rename __index_level_0__=" in capsys.readouterr().out) == reported
-    assert load(path, rename={"__index_level_0__": "item"})["item"].to_pylist() == index
+def test_unnamed_pandas_index_needs_a_flag_unless_it_is_row_numbers(tmp_path):
+    path, name = tmp_path / "in.parquet", "__index_level_0__"
+    assert load(path, encoded(pa.table({"n": [1, 2], name: [7, 3]}), "parquet")).column_names == ["n"]
+    assert load(path, rename={name: "item"})["item"].to_pylist() == [7, 3]
+    with pytest.raises(InputError):
+        load(path, encoded(pa.table({"n": [1, 2], name: ["nut", "bolt"]}), "parquet"))
+    assert load(path, rename={name: "item"})["item"].to_pylist() == ["nut", "bolt"]
+    assert load(path, drop=(name,)).column_names == ["n"]
 
 
 @pytest.mark.parametrize(("year", "reported"), [(2023, True), (2024, False)])

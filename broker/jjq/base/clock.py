@@ -17,8 +17,9 @@ _UNITS = {
     "m": 60_000_000, "min": 60_000_000, "minute": 60_000_000, "h": 3_600_000_000, "hour": 3_600_000_000,
     "d": 86_400_000_000, "day": 86_400_000_000, "w": 604_800_000_000, "week": 604_800_000_000,
 }  # fmt: skip
-_RELATIVE_TIME = re.compile(r"^([+-])\s*(\d+(?:\.\d+)?)\s*([a-z]+)$")
-_DURATION = re.compile(r"^(\d+(?:\.\d+)?)\s*([a-z]+)$")
+_RELATIVE_TIME = re.compile(r"^([+-])\s*(\d+(?:\.\d+)?)\s*([a-zA-Z]+)$")
+_DURATION = re.compile(r"^(\d+(?:\.\d+)?)\s*([a-zA-Z]+)$")
+_UNIT_NAMES = "us, ms, s, min, h, d or w"
 # Also matches a bare date, so that it gets the error about a missing time zone.
 _ISO = re.compile(r"^\d{4}-\d{2}-\d{2}([T ].*)?$")
 _OFFSET_OVER_59 = re.compile(r"[T ].*[-+]\d\d(:?\d\d)?:?[6-9]\d(:?\d\d)?$")
@@ -134,13 +135,9 @@ def parse_instant(text: str, now: int | None = None) -> int | None:
     Raises InvalidArgument for an ISO-8601 time without a zone and for a relative time with an unknown unit.
     """
     text = text.strip()
-    if match := _RELATIVE_TIME.match(text.lower()):
+    if match := _RELATIVE_TIME.match(text):
         sign, amount, unit = match.groups()
-        unit_us = _unit_us(unit)
-        if unit_us is None:
-            raise InvalidArgument(
-                f"unknown unit {unit!r} in {text!r}; use one of ms, seconds, minutes, hours, days, weeks"
-            )
+        unit_us = _parse_unit(unit, "a relative time", text)
         delta = _to_microseconds(float(amount), unit_us, "a time relative to now")
         return (now_us() if now is None else now) + (delta if sign == "+" else -delta)
     if _ISO.match(text):
@@ -157,6 +154,21 @@ def is_time_unit(name: str) -> bool:
     return _unit_us(name.lower()) is not None
 
 
+def _parse_unit(unit: str, subject: str, text: str) -> int:
+    """Return the microseconds in the unit of `text`. Raises InvalidArgument if the unit is unknown or ambiguous."""
+    if unit == "M":
+        raise InvalidArgument(
+            f"{subject} cannot be {short_repr(text)}, because M may mean minutes or months; use {_UNIT_NAMES}, as in "
+            "'3 min' or '90 d'"
+        )
+    unit_us = _unit_us(unit.lower())
+    if unit_us is None:
+        raise InvalidArgument(
+            f"{subject} has the unknown unit {short_repr(unit)} in {short_repr(text)}; use {_UNIT_NAMES}"
+        )
+    return unit_us
+
+
 def _unit_us(name: str) -> int | None:
     """Return the microseconds in a singular or plural unit. `ms` is not the plural of `m`."""
     return _UNITS.get(name) or _UNITS.get(name.removesuffix("s"))
@@ -170,8 +182,9 @@ def parse_duration(value: timedelta | str | int | float | None, name: str) -> in
         us = value // timedelta(microseconds=1)
     elif isinstance(value, (int, float)) and not isinstance(value, bool):
         us = _to_microseconds(value, 1_000_000, name)
-    elif (match := _DURATION.match(str(value).strip().lower())) and (unit_us := _unit_us(match.group(2))) is not None:
-        us = _to_microseconds(float(match.group(1)), unit_us, name)
+    elif match := _DURATION.match(str(value).strip()):
+        amount, unit = match.groups()
+        us = _to_microseconds(float(amount), _parse_unit(unit, name, str(value)), name)
     else:
         raise InvalidArgument(f"{name} must be a duration such as '7 days' or '90 s', not {short_repr(value)}")
     if not 0 < us <= MAX_INT:

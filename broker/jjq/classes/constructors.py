@@ -37,12 +37,22 @@ def warn_once(subject: object, message: str) -> None:
     logging.getLogger("jjq").warning("Record.to: %s %s", subject, message)
 
 
-def _warn_of_guess(kind: type, names: Collection[str], guess: str) -> None:
+def _refuse_object_guess(kind: type, names: Collection[str]) -> None:
+    """Raises AmbiguousValue if there are fields whose stored values are valid both as input and as validated values."""
+    if names and PUSHED_AS.get() is None:
+        raise AmbiguousValue(
+            f"{kind.__name__} converts {min(names)!r}, and the record does not say whether that has happened; pass "
+            "pushed_as='object' if producers push instances, or pushed_as='dict' if they push dicts or JSON"
+        )
+
+
+def _warn_of_dict_guess(kind: type, names: Collection[str]) -> None:
+    """Warns of fields that get the validators' values, as in pydantic's own `model_validate`."""
     for name in names if PUSHED_AS.get() is None else ():
         warn_once(
             kind,
             f"changes the stored value of {name!r}, so the result depends on what was pushed; assuming "
-            f"pushed_as={guess!r}; pass pushed_as='object' or 'dict' to choose",
+            "pushed_as='dict'; pass pushed_as='object' or 'dict' to choose",
         )
 
 
@@ -65,7 +75,7 @@ def construct(kind: Any, copy_values: Callable[[], FieldValues]) -> Any:
         is_accepted = name in stored_values and name not in wrong_fields
         if is_accepted and _snapshot_field(instance, name) != stored_values[name]:
             quoted_inputs = _serialize_fields(kind, copy_values(), {name: "python"})
-            _warn_of_guess(kind, {name} - _try_instantiate(kind, quoted_inputs, stored_values, [name])[1], "dict")
+            _warn_of_dict_guess(kind, {name} - _try_instantiate(kind, quoted_inputs, stored_values, [name])[1])
     if instance is not None and not wrong_fields:
         return instance
     converted_fields = set() if instance is None else wrong_fields  # the fields that are also valid as input
@@ -85,7 +95,7 @@ def construct(kind: Any, copy_values: Callable[[], FieldValues]) -> Any:
                     modes[name] = "json" if name in modes else "python"
             instance, wrong_fields = _try_instantiate(kind, build_inputs(), stored_values, modes)
         if instance is not None and not wrong_fields:
-            _warn_of_guess(kind, converted_fields, "object")
+            _refuse_object_guess(kind, converted_fields)
             return instance
         with contextlib.suppress(*VALIDATION_ERRORS):
             text = kind.__pydantic_serializer__.to_json(
@@ -93,9 +103,9 @@ def construct(kind: Any, copy_values: Callable[[], FieldValues]) -> Any:
             )
             instance = kind.__pydantic_validator__.validate_json(text)
             if {name: _snapshot_field(instance, name) for name in stored_values} == stored_values:
-                _warn_of_guess(kind, converted_fields, "object")
+                _refuse_object_guess(kind, converted_fields)
                 return instance
-        _warn_of_guess(kind, converted_fields & modes.keys(), "object")
+        _refuse_object_guess(kind, converted_fields & modes.keys())
     return _accept_normalization(kind, build_inputs, stored_values)
 
 
@@ -156,10 +166,12 @@ def _accept_normalization(kind: Any, build_inputs: Callable[[], FieldValues], st
                 scaled_instance = _instantiate(kind, build_inputs() | {name: stored_values[name] * 10**12})
                 wrong_fields += _find_repeated_changes(kind, build_inputs(), scaled_instance, [name])
     if not wrong_fields:
-        _warn_of_guess(kind, changed_values, "dict")
+        _warn_of_dict_guess(kind, changed_values)
         return instance
     name = wrong_fields[0]
-    advice = ", or add a field_serializer that undoes the change" if hasattr(kind, "__pydantic_validator__") else ""
+    advice = ""
+    if hasattr(kind, "__pydantic_validator__"):
+        advice = ", or add a field_serializer that undoes the change and pass pushed_as='object'"
     raise AmbiguousValue(
         f"{kind.__name__} changes {name!r} each time it is created, here from {short_repr(stored_values[name])} to "
         f"{short_repr(changed_values[name])}; if the record was pushed as a dict or as JSON, pass pushed_as='dict'; "

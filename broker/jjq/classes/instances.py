@@ -30,6 +30,7 @@ from jjq.classes.constructors import (
     type_family,
     warn_once,
 )
+from jjq.classes.exclusions import always_excluded_names
 from jjq.classes.json_dicts import has_text, json_depth, json_names_of, mark_structs, parse_json, with_json_names
 from jjq.errors import InvalidArgument, SchemaMismatch
 
@@ -326,7 +327,8 @@ def _field_values(
                     candidate = parse_json(candidate, depth)
                 candidates.append(candidate)
         if not candidates and not field.has_default:
-            raise ValueError(f"there is no column or field {name!r}")
+            advice = "; it has exclude=True, so give it a default" if name in always_excluded_names(kind) else ""
+            raise ValueError(f"there is no column or field {name!r}{advice}")
         # Records from before a column was added have null in it.
         value = next((value for value in candidates if value is not None), None)
         if candidates and (value is not None or not field.has_default or _allows_none(field.annotation)):

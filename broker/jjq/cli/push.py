@@ -466,7 +466,7 @@ class TopicLoad:
             raise UsageError(f"{self.source.name} has a column of headers; omit --header")
         headers = list(self.headers)
         if self.delay is not None:
-            due_us = due_time_us(self.delay, self.topic._log.now_us())
+            due_us = self.topic.check_delay(self.delay, self.topic._log.now_us())
             if has_own_headers:
                 return _defer_column(table["headers"], due_us)
             headers = defer(headers, due_us)

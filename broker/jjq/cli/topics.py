@@ -12,6 +12,7 @@ import pyarrow as pa
 import jjq
 from jjq.api.damage import DamageReports, describe_existing
 from jjq.base.checks import parse_size
+from jjq.base.clock import format_duration
 from jjq.cli import arguments, corrections, output
 from jjq.cli.arguments import integer, or_none, positive
 from jjq.cli.file_options import file_options, map_option, notifier, open_sources, schema_for, warnings_to
@@ -22,7 +23,7 @@ from jjq.cli.usage import UsageError
 from jjq.config import CLEANUP_POLICIES, COMPRESSIONS, DEFAULT_COMPRESSION, SYNC_MODES, TIMESTAMPS
 from jjq.loading.options import ReadOptions
 from jjq.model import is_hidden
-from jjq.scans.backdated import warn_of_untrimmed
+from jjq.scans.backdated import times_of, warn_of_untrimmed
 
 group = Group("topic", "Create, inspect, change and delete topics.")
 _name = click.argument("topic")
@@ -350,7 +351,9 @@ def trim(cli: Invocation, topic: str, before: Any, yes: bool) -> None:
         # Resolve the position only once, so that records written during the confirmation prompt are kept.
         offsets = handle.resolve(before)
         records = sum(max(offsets.get(bounds.partition, 0) - bounds.start, 0) for bounds in handle.offsets())
-        confirm(yes, f"This discards {output.count(records, 'record')} of topic {handle.name}.")
+        cutoffs = set(times_of(handle, before).values())
+        cutoff_text = f", from before {output.instant(*cutoffs)}" if len(cutoffs) == 1 else ""
+        confirm(yes, f"This discards {output.count(records, 'record')} of topic {handle.name}{cutoff_text}.")
         start_offsets = handle.trim(offsets)
         with warnings_to(notifier(as_json=cli.json)):
             warn_of_untrimmed(handle, before, start_offsets)
@@ -521,9 +524,9 @@ def _show_outcome(cli: Invocation, topic: jjq.Topic, outcome: str) -> None:
 def _format_retention(config: dict[str, Any]) -> str:
     limits = []
     if config.get("history_us") is not None:
-        limits.append(f"current rows, and {output.format_seconds(config['history_us'] / 1_000_000)} of history")
+        limits.append(f"current rows, and {format_duration(config['history_us'])} of history")
     if config["retention_us"] is not None:
-        limits.append(output.format_seconds(config["retention_us"] / 1_000_000))
+        limits.append(format_duration(config["retention_us"]))
     if config["retention_bytes"] is not None:
         limits.append(f"{output.size(config['retention_bytes'])} per partition")
     if config["retention_segments"] is not None:
@@ -537,7 +540,7 @@ def _format_retention(config: dict[str, Any]) -> str:
 def _local_retention(config: dict[str, Any]) -> dict[str, str]:
     age_us = config.get("local_retention_us")
     max_bytes = config.get("local_retention_bytes")
-    limits = [] if age_us is None else [output.format_seconds(age_us / 1_000_000)]
+    limits = [] if age_us is None else [format_duration(age_us)]
     limits += [] if max_bytes is None else [f"{output.size(max_bytes)} per partition"]
     return {"local retention": " or ".join(limits)} if limits else {}
 
@@ -547,5 +550,5 @@ def _segment_limits(config: dict[str, Any]) -> str:
     if config["segment_rows"] is not None:
         limits.append(output.count(config["segment_rows"], "record"))
     if config["segment_age_us"] is not None:
-        limits.append(output.format_seconds(config["segment_age_us"] / 1_000_000))
+        limits.append(format_duration(config["segment_age_us"]))
     return "up to " + " or ".join(limits)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence, ValuesView
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Context, Decimal, Inexact, InvalidOperation
@@ -19,7 +18,7 @@ import pyarrow as pa
 
 from jjq.base.clock import EARLIEST_US, LATEST_US, timestamp_problem
 from jjq.classes.annotations import is_path_or_url
-from jjq.classes.constructors import pydantic_fields, warn_once
+from jjq.classes.exclusions import ExcludedField, excluded_names, excluding_fields
 from jjq.classes.instances import defaulted_fields
 from jjq.columns import compute as pc
 from jjq.columns.schema import match_names
@@ -50,13 +49,17 @@ class ObjectFields:
     """Stands for a dataclass or a pydantic model. Unlike a dict, it is no value for a map or a JSON field."""
 
     fields: Mapping[str, Any]
+    excluded_names: Sequence[str] = ()  # see `as_mapping`
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}(...)"  # the original may hide some of its fields
 
 
 def as_mapping(value: Any) -> Mapping[Any, Any] | None:
-    """Return the fields of a mapping, dataclass, pydantic model, named tuple or Spark row, or else None."""
+    """Return the fields of a mapping, dataclass, pydantic model, named tuple or Spark row, or else None.
+
+    The fields that a pydantic object excludes from its output are left out. To store the result, use `as_row_for`.
+    """
     if isinstance(value, ObjectFields):
         return value.fields
     kind: Any = type(value)
@@ -73,34 +76,42 @@ def as_mapping(value: Any) -> Mapping[Any, Any] | None:
     return None
 
 
+def as_row_for(value: Any, target: pa.Schema | pa.StructType) -> Mapping[Any, Any] | None:
+    """Return `as_mapping(value)`. Raises ExcludedField if `target` would get a null for a field that is left out."""
+    if type(value) is dict:
+        return value
+    if isinstance(value, ObjectFields):
+        omitted_names = value.excluded_names
+    else:
+        omitted_names = excluded_names(value) if excluding_fields(type(value)) else ()
+    for name in omitted_names:
+        if name.lower() in map(str.lower, target.names):
+            raise ExcludedField(
+                f"{type(value).__name__} excludes {name!r} from its output, but the topic stores that field; in place "
+                "of the object, pass model.model_dump() to store null, or dict(model) to store the value (for a "
+                "dataclass, dataclasses.asdict)"
+            )
+    return as_mapping(value)
+
+
 def _read_attributes(instance: Any, kind: Any, names: Iterable[str]) -> dict[str, Any]:
     """Convert an object to a row, with one column for each attribute in `names`. `kind` is the object's class.
 
-    Warn if an attribute is None but readers will get the field's default instead. The writer has to warn, because a
-    reader cannot tell a pushed None from the null of a column that was added later.
+    Refuse an attribute that is None if readers would get the field's default instead. The writer has to check, because
+    a reader cannot tell a pushed None from the null of a column that was added later.
     """
-    _warn_of_excluded_fields(kind)
+    if excluding_fields(kind):
+        omitted_names = excluded_names(instance)
+        names = [name for name in names if name not in omitted_names]
     row = {}
     for name in names:
         row[name] = field_value = getattr(instance, name)
         if field_value is None and name in defaulted_fields(kind):
-            warn_once(kind, f"will get its default in place of the None pushed in {name!r}; add `| None` to its type")
+            raise SchemaMismatch(
+                f"field {name!r} of {kind.__name__} is None, which would be read back as its default; add `| None` to "
+                "its type"
+            )
     return row
-
-
-@functools.lru_cache(1024)
-def _warn_of_excluded_fields(kind: Any) -> None:
-    """Warn once for each pydantic class that has excluded fields, because jjq stores them anyway.
-
-    Users of pydantic may rely on `exclude` to keep a secret out of their output.
-    """
-    fields = pydantic_fields(kind) if hasattr(kind, "__pydantic_validator__") else {}
-    if names := [name for name, info in fields.items() if info.exclude or getattr(info, "exclude_if", None)]:
-        logging.getLogger("jjq").warning(
-            "%s excludes %s from its output, but jjq stores every field; push model_dump() to leave such fields out",
-            kind.__name__,
-            ", ".join(map(repr, names)),
-        )
 
 
 @functools.lru_cache(256)
@@ -136,7 +147,7 @@ def _to_builtin(value: Any, kind: pa.DataType) -> Any:
         return str(value)
     if pa.types.is_struct(kind) and type(value) is tuple and len(value) == kind.num_fields:
         value = dict(zip(kind.names, value, strict=True))  # pyarrow cannot mix tuples and dicts
-    row = as_mapping(value) if pa.types.is_struct(kind) else None
+    row = as_row_for(value, kind) if pa.types.is_struct(kind) else None
     if row is not None and all(isinstance(name, str) for name in row):
         types = {field.name: field.type for field in kind}
         try:

@@ -24,6 +24,7 @@ from uuid import UUID
 
 import pyarrow as pa
 
+from jjq.classes.exclusions import excluded_names, excluding_fields
 from jjq.columns.coercion import ObjectFields, as_mapping
 from jjq.columns.json_fields import PickledValue, has_json
 
@@ -47,11 +48,15 @@ def copy_value(value: Value) -> Value:
 
 
 def copy_row(row: Any) -> Any:
-    """`copy_value` for a row. An object becomes a dict, which is much faster than copying it."""
-    if type(row) is dict:
+    """`copy_value` for a row. An object becomes a dict, which is faster, unless it may exclude fields."""
+    if type(row) is dict or _may_exclude_fields(row):
         return copy_value(row)
     fields = as_mapping(row)
     return copy_value(row if fields is None else fields)
+
+
+def _may_exclude_fields(row: Any) -> bool:
+    return isinstance(row, ObjectFields) or bool(excluding_fields(type(row)))
 
 
 def copy_rows(rows: Value, schema: pa.Schema) -> Value:
@@ -72,7 +77,7 @@ class _BuiltInPickler(pickle.Pickler):
 
 def _copy_json_row(json_names: list[str], row: Any) -> Any:
     fields = row if type(row) is dict else as_mapping(row)
-    if type(fields) is not dict:
+    if type(fields) is not dict or (fields is not row and _may_exclude_fields(row)):
         return copy_row(row)
     fields = fields.copy()
     for name in json_names:
@@ -147,7 +152,9 @@ def _copy_view(view: memoryview) -> memoryview:
 def _copy_object(instance: Any) -> Any:
     """Copies the fields of a dataclass or a pydantic model. Copying the object itself would run its own hooks."""
     try:
-        return _named(type(instance).__name__, ObjectFields)(_copy_mapping(as_mapping(instance)))
+        stand_in = _named(type(instance).__name__, ObjectFields)
+        omitted_names = instance.excluded_names if isinstance(instance, ObjectFields) else excluded_names(instance)
+        return stand_in(_copy_mapping(as_mapping(instance)), omitted_names)
     except AttributeError:  # a field is not set, which the call then reports
         return instance
 

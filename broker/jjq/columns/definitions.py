@@ -18,6 +18,7 @@ import pyarrow as pa
 from jjq.base.checks import short_repr
 from jjq.base.single_columns import is_frame
 from jjq.classes.annotations import aliased_type, is_path_or_url
+from jjq.classes.exclusions import always_excluded_names
 from jjq.classes.json_dicts import is_json_dict
 from jjq.columns.evolution import has_type
 from jjq.columns.frames import is_pandas, to_table
@@ -70,8 +71,10 @@ def _member_types(source: Any) -> Mapping[Any, Any] | None:
         return source
     if not isinstance(source, type):
         return None
+    omitted_names = always_excluded_names(source)
     if hasattr(source, "model_fields"):
-        return {name: field.rebuild_annotation() for name, field in source.model_fields.items()}
+        fields = source.model_fields.items()
+        return {name: field.rebuild_annotation() for name, field in fields if name not in omitted_names}
     if not (dataclasses.is_dataclass(source) or typing.is_typeddict(source) or hasattr(source, "_fields")):
         return None
     try:
@@ -80,7 +83,9 @@ def _member_types(source: Any) -> Mapping[Any, Any] | None:
         raise InvalidArgument(
             f"cannot resolve the annotations of {source.__name__}: {error}; define its types at module level"
         ) from error
-    return {f.name: hints[f.name] for f in dataclasses.fields(source)} if dataclasses.is_dataclass(source) else hints
+    if not dataclasses.is_dataclass(source):
+        return hints
+    return {field.name: hints[field.name] for field in dataclasses.fields(source) if field.name not in omitted_names}
 
 
 def _to_fields(members: Mapping[Any, Any], prefix: str, depth: int) -> list[pa.Field]:

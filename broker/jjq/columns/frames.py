@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import logging
 from collections.abc import Iterable, Mapping
 from typing import Any
@@ -10,6 +9,7 @@ from typing import Any
 import pyarrow as pa
 
 from jjq.base.single_columns import is_instance_of
+from jjq.classes.exclusions import ExcludedField
 from jjq.columns import compute as pc
 from jjq.columns.coercion import CONVERSION_ERRORS, check_values
 from jjq.columns.json_fields import json_column_names, to_column
@@ -121,7 +121,7 @@ def _from_pandas(frame: Any, topic_schema: pa.Schema | None) -> pa.Table:
         if name is not None and str(name) not in inputs
     }
     inputs |= index
-    _warn_of_dropped_index(frame.index)
+    _check_index_is_named(frame.index)
     topic_fields = {field.name: field for field in topic_schema or ()}
     columns = []
     fields = []
@@ -135,14 +135,13 @@ def _from_pandas(frame: Any, topic_schema: pa.Schema | None) -> pa.Table:
     return pa.Table.from_arrays(columns, schema=pa.schema(fields))
 
 
-def _warn_of_dropped_index(index: Any) -> None:
-    """Warn about unnamed levels, which are not stored. Integer levels are taken to be row numbers."""
+def _check_index_is_named(index: Any) -> None:
+    """Refuse unnamed levels, which would not be stored. Integer levels are taken to be row numbers."""
     for level, name in enumerate(index.names):
-        if name is None and len(index) and (dtype := index.get_level_values(level).dtype).kind not in "iu":
-            _log.warning(
-                "the frame's unnamed index of type %s is not stored; to keep it, name it after a column of the topic "
-                "with rename_axis",
-                dtype,
+        if name is None and len(index) and (labels := index.get_level_values(level)).inferred_type != "integer":
+            raise SchemaMismatch(
+                f"the frame has an unnamed index of type {labels.dtype}, which no column would keep; name it with "
+                "rename_axis, or drop it with reset_index(drop=True)"
             )
 
 
@@ -173,9 +172,12 @@ def _from_polars(frame: Any, topic_schema: pa.Schema | None) -> pa.Table:
 def _from_objects(values: list[Any], field: pa.Field | None) -> Any:
     """Convert a frame's column of Python objects, to the type of the topic's `field` if they fit it."""
     if field is not None:
-        # Values that do not fit may suit a newer or merged schema. If not, the later cast reports them.
-        with contextlib.suppress(*CONVERSION_ERRORS):
+        try:
             return to_column(values, field)
+        except ExcludedField:
+            raise
+        except CONVERSION_ERRORS:
+            pass  # the values may suit a newer or merged schema; if not, the later cast reports them
     array = pa.array(values, from_pandas=True)
     if field is not None and has_structs_for_json(array.type, field):
         return to_column(values, field)  # raises again; as structs, the dicts would gain keys and change their types

@@ -13,7 +13,7 @@ from typing import Any
 import pyarrow as pa
 
 from jjq.base.checks import short_repr
-from jjq.columns.coercion import as_mapping, to_array
+from jjq.columns.coercion import as_row_for, to_array
 
 _MARKER = b"jjq.json"
 _encode = json.JSONEncoder(ensure_ascii=False, check_circular=False, allow_nan=False, separators=(",", ":")).encode
@@ -83,7 +83,7 @@ def _encode_value(value: Any, kind: pa.DataType, unencoded: list[Any]) -> Any:
         return {key: _encode_value(item, kind.item_type, unencoded) for key, item in value.items()}
     if pa.types.is_struct(kind):
         is_positional = type(value) is tuple and len(value) == kind.num_fields
-        row = dict(zip(kind.names, value, strict=True)) if is_positional else as_mapping(value)
+        row = dict(zip(kind.names, value, strict=True)) if is_positional else as_row_for(value, kind)
         if row is not None:
             return encode_fields(row, find_json_fields(kind), unencoded)
     if value is not None:

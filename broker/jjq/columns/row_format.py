@@ -18,7 +18,7 @@ from uuid import UUID
 import pyarrow as pa
 
 from jjq.base.properties import cached_property
-from jjq.columns.coercion import CONVERSION_ERRORS, as_mapping, decimal_rescaler, to_array
+from jjq.columns.coercion import CONVERSION_ERRORS, as_row_for, decimal_rescaler, to_array
 from jjq.columns.declared_key import DELETED, KeyFormat
 from jjq.columns.evolution import with_doubles
 from jjq.columns.json_checks import check_json_row
@@ -121,7 +121,7 @@ class RowFormat:
     def check_types(self, row: Any, unencoded: list[Any] | None = None) -> tuple[CheckedRow, int]:
         """Does the same as `check`, but accepts any text in a JSON field. `unencoded` is as in `to_column`."""
         try:
-            fields = row if type(row) is dict else as_mapping(row)
+            fields = row if type(row) is dict else as_row_for(row, self.schema)
             if self._json_fields:
                 fields = encode_fields(fields, self._json_fields, [] if unencoded is None else unencoded)
             return self._check(fields)
@@ -163,7 +163,7 @@ class _CheckGenerator:
     """Generates statements that check a variable, replace it with its copy, and add its variable bytes to `size`."""
 
     def __init__(self) -> None:
-        self.constants: dict[str, Any] = {**_GLOBALS, "convert": _convert_value, "as_mapping": as_mapping}
+        self.constants: dict[str, Any] = {**_GLOBALS, "convert": _convert_value, "as_row_for": as_row_for}
         self._names = (f"v{number}" for number in itertools.count())
 
     def constant(self, value: object) -> str:
@@ -202,7 +202,8 @@ class _CheckGenerator:
             }
         if is_.is_struct(kind):
             has_names = self.constant(frozenset(kind.names).issuperset)
-            condition = f"(named := {v} if type({v}) is dict else as_mapping({v})) is not None and {has_names}(named)"
+            as_row = f"{v} if type({v}) is dict else as_row_for({v}, {self.constant(kind)})"
+            condition = f"(named := {as_row}) is not None and {has_names}(named)"
             return {condition: [f"{v} = named", *self.fields(v, list(kind), depth)]}
         if is_.is_list(kind) or is_.is_map(kind):
             return self._collection_cases(v, kind, depth)

@@ -12,7 +12,7 @@ import pyarrow as pa
 
 from jjq.base.checks import short_repr
 from jjq.base.single_columns import is_frame
-from jjq.columns.coercion import CONVERSION_ERRORS, all_of_type, as_mapping
+from jjq.columns.coercion import CONVERSION_ERRORS, all_of_type, as_row_for
 from jjq.columns.json_checks import check_json_columns
 from jjq.columns.json_fields import to_column
 from jjq.columns.json_rows import JsonRow, columns_from_json, parse_row
@@ -83,8 +83,11 @@ def _transpose(rows: Sequence[Any], schema: pa.Schema) -> Iterator[list[Any]]:
 
 def _named_values(rows: Sequence[Any], i: int, schema: pa.Schema, known_names: set[str]) -> Mapping[str, Any]:
     """Return the values of `rows[i]` under the topic's spelling of the column names. Raises SchemaMismatch."""
-    row = as_mapping(rows[i])
     prefix = _record_prefix(i, rows)
+    try:
+        row = as_row_for(rows[i], schema)
+    except ValueError as error:
+        raise SchemaMismatch(f"{prefix}{error}", record=i) from None
     if row is None:
         raise SchemaMismatch(
             f"{prefix}a topic with a schema takes mappings of its columns, dataclasses or pydantic models, "

@@ -56,6 +56,11 @@ def directory_of(location: object) -> Path:
             f"a store must be a local directory path or a str that starts with postgresql://, not {short_repr(text)}; to reach a broker, "
             f"pass jjq://host:port or jjq+tls://host:port to jjq.connect, --broker or the Spark option broker"
         )
+    if text == ":memory:":
+        raise InvalidArgument(
+            "there is no store in memory; for a temporary store, open a tempfile.TemporaryDirectory(); for a directory "
+            f"called ':memory:', open {os.path.abspath(text)!r}"
+        )
     if is_connection_string(text) and not os.path.isdir(text):
         raise InvalidArgument(
             "the store looks like a database connection string; write it as postgresql://user@host/database, "

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import logging
 import shlex
 import uuid
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 from urllib.parse import quote
@@ -19,9 +20,19 @@ from jjq.base.suggestions import suggest_name
 from jjq.catalog import renames
 from jjq.catalog.garbage import segment_keys
 from jjq.catalog.views import check_no_view
-from jjq.columns.declared_key import declare_key, declare_sequence, without_deleted
+from jjq.columns.declared_key import check_exact_key, declare_key, declare_sequence, without_deleted
 from jjq.columns.evolution import add_columns, change_columns, has_fields
-from jjq.config import DEFAULT_COMPRESSION, EMPTIED, GRACE_US, TopicConfig, format_setting, normalise_settings
+from jjq.config import (
+    DEFAULT_COMPRESSION,
+    EMPTIED,
+    FROM_PUBLISH,
+    GRACE_US,
+    RETENTION_FIELDS,
+    TopicConfig,
+    check_keyed_retention,
+    format_setting,
+    normalise_settings,
+)
 from jjq.decoding.names import with_declarations
 from jjq.engine.early_closes import close_early
 from jjq.errors import (
@@ -40,6 +51,7 @@ from jjq.storage.contracts import OffsetRange, TopicLock
 
 DEFAULT_MAX_RECORDS = 10_000  # of an ephemeral topic
 _SEGMENTS = 10  # a bounded topic drops entire segments, so it stays within a tenth of its bound
+_DURABLE_SETTINGS = {"sync": "always", "boot_id": "", "max_records": None, "segment_rows": None}
 _log = logging.getLogger("jjq.topic")
 
 
@@ -62,6 +74,10 @@ def state_of(context: Context, row: TopicRow) -> TopicState:
     return TopicState(context.metadata(row.id), row)
 
 
+def key_fields(topic: TopicRow) -> list[pa.Field]:
+    return [field for field in topic.schema or () if field.name in (topic.config.get("key") or ())]
+
+
 def _ephemeral_defaults(config: TopicConfig, boot_id: str) -> TopicConfig:
     """Fills in the settings that an ephemeral topic implies."""
     if not config.ephemeral:
@@ -69,6 +85,22 @@ def _ephemeral_defaults(config: TopicConfig, boot_id: str) -> TopicConfig:
     bound = config.max_records or DEFAULT_MAX_RECORDS
     rows = max(1, bound // _SEGMENTS)
     return config.changed({"sync": "none", "boot_id": boot_id, "max_records": bound, "segment_rows": rows})
+
+
+def check_not_from_publish(row: TopicRow, subject: str, alternative: str = "") -> None:
+    """Refuses a durable use of a topic that nobody asked to be ephemeral. `alternative` is further Python advice."""
+    if not row.config.get(FROM_PUBLISH):
+        return
+    recreate = f"delete it with `jjq topic delete {row.name}`, and create it before anything publishes to it"
+    raise InvalidArgument(
+        f"publish created topic {row.name!r} as ephemeral, so {subject} would be deleted with its last listener",
+        topic=row.name,
+        hint=Hint(
+            f"make it durable with store.alter_topic({row.name!r}, ephemeral=False){alternative}",
+            cli=recreate,
+            http=f'make it durable with PATCH /api/topics/{quote(row.name)} and "ephemeral": false',
+        ),
+    )
 
 
 def create(
@@ -83,10 +115,13 @@ def create(
     stored_state: Mapping[str, Any] | None = None,
     schema_version: int = 1,
     new_id: Callable[[], str] | None = None,
+    earlier_configs: Iterable[TopicConfig] = (),
+    earlier_key_fields: Iterable[pa.Field] = (),
 ) -> TopicRow:
     """See `Store.create_topic`. `stored_state` has further entries to keep beside the settings.
 
-    `new_id` is called again if it gives an ID that is taken.
+    `new_id` is called again if it gives an ID that is taken. A draft gives the `earlier_configs` of its name, so that
+    it may repeat a keyed topic's retention, and likewise its `earlier_key_fields`.
     """
     if name.endswith(EPHEMERAL):
         settings = {"ephemeral": True, **settings}
@@ -99,6 +134,9 @@ def create(
         config = replace(config, key=key, sequence_by=sequence)
     existing_row = context.catalog.topic(name)
     while existing_row is None:
+        check_keyed_retention(visible_name(name), config, itertools.chain([defaults], earlier_configs))
+        if config.key and schema is not None:
+            check_exact_key(schema, config.key, earlier_key_fields)
         entries = {**config.to_dict(), **(stored_state or {})}
         topic_id = new_id() if new_id else uuid.uuid4().hex
         row = TopicRow(topic_id, name, partitions or 1, entries, schema_version, context.now_us(), schema)
@@ -118,6 +156,8 @@ def create(
                 "pass exist_ok=True to use it", cli="add --exist-ok to use it", http='set "exist_ok": true to use it'
             ),
         )
+    if not config.ephemeral:
+        check_not_from_publish(existing_row, "its records", ", or pass ephemeral=True to accept that")
     if requested_schema is not None:
         user_columns = without_deleted if existing_row.config.get("key") else pa.schema
         requested_fields = list(user_columns(requested_schema))
@@ -132,6 +172,8 @@ def create(
         del requested_settings["compression"]
         _log.warning("topic %r exists, and keeps its zstd compression; alter the topic to turn that off", name)
     _check_same_definition(existing_row, partitions, requested_schema, requested_settings)
+    if existing_row.config.get(FROM_PUBLISH):  # now it is ephemeral on purpose
+        alter(context, state_of(context, existing_row), None, None, {"ephemeral": True})
     return existing_row
 
 
@@ -162,7 +204,8 @@ def _check_same_definition(
     for name, requested_value in settings.items():
         value = getattr(config, name)
         if value != requested_value:
-            flags = None if name in ("key", "sequence_by") else ""
+            is_fixed = name in ("key", "sequence_by") or (name in RETENTION_FIELDS and config.key and requested_value)
+            flags = None if is_fixed else ""
             if name == "key" and not value:
                 flags = f" --key {shlex.quote(','.join(requested_value))}"
             raise mismatch(
@@ -189,7 +232,9 @@ def alter(
     """See `Store.alter_topic`."""
 
     def change(lock: TopicLock) -> None:
-        config = topic.config.changed(settings, ("partitions", "add_columns", "change_columns"))
+        becomes_durable = topic.config.ephemeral and settings.get("ephemeral") is False
+        changes = {**_DURABLE_SETTINGS, **settings} if becomes_durable else settings
+        config = topic.config.changed(changes, ("partitions", "add_columns", "change_columns"))
         schema = topic.schema
         version = topic.schema_version
         if added_columns is not None:
@@ -216,6 +261,9 @@ def alter(
                 f"sequence_by of topic {topic.name!r} cannot change, because other rows would become current; "
                 f"{_copy_advice(topic)}"
             )
+        check_keyed_retention(visible_name(topic.name), config, [topic.config])
+        if topic.key and changed_columns is not None:
+            check_exact_key(schema, topic.key, key_fields(topic.row))
         row = topic.row
         if config.retention_segments and config.retention_segments < (topic.config.retention_segments or 0):
             # A lower limit is meant to remove records, so the segments that are closed here count towards it.
@@ -223,6 +271,8 @@ def alter(
         else:
             row = close_early(context, lock, row)
         stored_config = row.config | config.to_dict()
+        if "ephemeral" in settings:
+            stored_config.pop(FROM_PUBLISH, None)
         lock.save(replace(topic.row, partitions=count, config=stored_config, schema_version=version, schema=schema))
         if reused_partitions := [
             p for p, end in enumerate(row.swap.former_ends[:count]) if end and p >= row.partitions

@@ -28,12 +28,10 @@ _ARROW_MAGIC = b"ARROW1"
 _PARQUET_MAGIC = b"PAR1"
 
 
-def columnar_tables(
-    source: InputSource, known_names: Collection[str], *, inferring: bool = False
-) -> Generator[pa.Table, None, None]:
-    """Yield an empty table with the file's columns, and then the rows. An unnamed pandas index is omitted.
+def columnar_tables(source: InputSource, known_names: Collection[str]) -> Generator[pa.Table, None, None]:
+    """Yield an empty table with the file's columns, and then the rows. An unnamed pandas index of integers is omitted.
 
-    `known_names` are the topic's columns. While `inferring` a schema, a named index is kept even if it is unknown.
+    `known_names` are the topic's columns.
     """
     for table in (
         _read_file(source) if source.input_file.delta is None else _read_delta(source, source.input_file.delta)
@@ -44,12 +42,10 @@ def columnar_tables(
         }
         for index in sorted(names.keys() - loaded_names.keys()):
             if not pa.types.is_integer(table.field(index).type):  # integers are usually row numbers
-                source.warn_once(f"the unnamed pandas index is not loaded; --rename {names[index]}=NAME loads it")
-        last_index = table.num_columns - 1
-        is_unknown = last_index in loaded_names and loaded_names[last_index] not in known_names
-        if not inferring and is_unknown and table.field(last_index).metadata == FROM_INDEX:
-            index_name = loaded_names.pop(last_index)
-            source.warn_once(f"the pandas index {index_name!r} is not loaded, because the topic has no such column")
+                raise InputError(
+                    f"{source.name} has an unnamed pandas index of type {table.field(index).type}; load it with "
+                    f"--rename {names[index]}=NAME, or omit it with --drop {names[index]}"
+                )
         yield table.select(list(loaded_names)).rename_columns(list(loaded_names.values()))
     source.consumed_bytes = source.size or 0
 

@@ -35,7 +35,7 @@ def warn_if_export(source: InputSource, line: bytes) -> None:
 
 
 def check_cells(source: InputSource, block: CsvBlock, name: str) -> None:
-    """Raise for base64 cells in an exported CSV column, and warn of cells that seem to be escaped formulas.
+    """Raise for the cells of an exported CSV column that seem to be base64 or escaped formulas.
 
     The file does not record whether the export changed such a value.
     """
@@ -45,9 +45,14 @@ def check_cells(source: InputSource, block: CsvBlock, name: str) -> None:
             block.line_of(base64_rows[0].as_py()),
             f"column {name!r} holds bytes as base64, which CSV cannot tell from text; export to Parquet or JSON",
         )
-    quoted_cells = cells.filter(pc.starts_with(cells, "'")).cast(pa.string(), safe=False)
-    if pc.match_substring_regex(quoted_cells, f"^'{FORMULA_START}").true_count:
-        source.warn_once(f"column {name!r} is loaded with the ' that an export puts before formulas; export with --raw")
+    is_quoted = pc.starts_with(cells, "'")
+    is_escaped = pc.match_substring_regex(cells.filter(is_quoted).cast(pa.string(), safe=False), f"^'{FORMULA_START}")
+    if is_escaped.true_count:
+        raise source.error(
+            block.line_of(pc.indices_nonzero(is_quoted).filter(is_escaped)[0].as_py()),
+            f"column {name!r} starts with the ' that an export puts before a formula, which may also be part of the "
+            "value; export with --raw, or to Parquet or JSON",
+        )
 
 
 def as_records(source: InputSource, table: pa.Table, *, timestamps: bool) -> pa.Table:

@@ -195,7 +195,7 @@ class _InferredColumns:
 
     def add_columnar(self, source: InputSource) -> None:
         self.has_rows = True
-        with contextlib.closing(columnar_tables(source, self._known_names, inferring=True)) as tables:
+        with contextlib.closing(columnar_tables(source, self._known_names)) as tables:
             for field in next(tables).schema:
                 if self._register_column(field.name) and not pa.types.is_null(field.type):
                     is_zoned = source.options.timezone and pa.types.is_timestamp(field.type)

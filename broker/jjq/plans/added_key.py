@@ -39,11 +39,10 @@ def spell_key(topic: Topic, key: Any) -> tuple[str, ...]:
 def add_key(store: WriteStore, topic: Topic, partitions: int | None, settings: Mapping[str, Any]) -> None:
     """Copy the topic's records to a draft with these further settings, which include `key`, and swap the draft in.
 
-    Raises InvalidArgument if a row would be lost, TopicInUse if the topic has consumers, and CommitConflict if it is
-    written meanwhile. The topic is then unchanged.
+    Raises InvalidArgument if a row would be lost or a retention kept, TopicInUse if the topic has consumers, and
+    CommitConflict if it is written meanwhile. The topic is then unchanged.
     """
     topic, point = current_topic_and_point(topic)
-    _check_retention(topic, settings)
     try:
         _replace_with_keyed_copy(store, topic, point, partitions, settings)
     except TopicInUse as error:
@@ -53,28 +52,6 @@ def add_key(store: WriteStore, topic: Topic, partitions: int | None, settings: M
     except CommitConflict as error:
         details = error.details | {"hint": Hint("stop its writers, and add the key again")}
         raise CommitConflict(f"topic {topic.name!r} changed during its copy, so it got no key", **details) from None
-
-
-def _check_retention(topic: Topic, settings: Mapping[str, Any]) -> None:
-    """Refuse to keep a retention limit without being asked to, because it would break the keyed table's reads."""
-    config = topic.config
-    limits = {
-        "retention": config.retention_us,
-        "retention_bytes": config.retention_bytes,
-        "retention_segments": config.retention_segments,
-    }
-    names = [name for name, limit in limits.items() if limit and name not in settings]
-    if names:
-        raise InvalidArgument(
-            f"topic {topic.name!r} has {' and '.join(names)}, which would delete a keyed table's current rows and then "
-            "fail its reads. Nothing was changed",
-            topic=topic.name,
-            hint=Hint(
-                "also pass " + ", ".join(f"{name}=None" for name in names),
-                cli="add " + " ".join(f"--{name.replace('_', '-')} none" for name in names),
-                spark="also set " + ", ".join(f"{name} 'none'" for name in names),
-            ),
-        )
 
 
 def _replace_with_keyed_copy(
@@ -95,8 +72,6 @@ def _replace_with_keyed_copy(
         replace(plan, change=Change("overwrite")).commit(with_details(store, WriteDetails(ADD_KEY, 0, 0, 0)), files)
     if has_other_record_keys:
         _log.warning("the new key of topic %r has replaced its records' own keys; `jjq topic revert` undoes that", name)
-    if draft.config.retention_us is not None:
-        _log.warning("the records of topic %r were copied, so their retention starts again", name)
 
 
 class _KeyCheck:

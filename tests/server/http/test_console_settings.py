@@ -7,6 +7,7 @@ import pytest
 import jjq
 from tests.support.console import Console
 from tests.support.console_fixtures import browser, chromium, console, store  # noqa: F401
+from tests.support.old_settings import allowing_keyed_retention
 
 # ruff: noqa: F811
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -25,6 +26,7 @@ def test_settings_use_human_units_and_send_only_changes(console: Console, store:
     console.see("dialog .attention", "soon")
     console.confirm("Cancel")
     console.type("retention", "36h", "Enter")
+    console.see("dialog", "36 hours")
     console.confirm("Save")
     expected |= {"retention_us": 36 * 3600 * 10**6, "retention_bytes": 3 << 29}
     assert store.topic("orders").describe()["config"] == expected
@@ -34,13 +36,18 @@ def test_settings_use_human_units_and_send_only_changes(console: Console, store:
     assert store.topic("orders").describe()["config"] == expected | {"retention_us": None}
 
 
-def test_retention_on_a_keyed_topic_gets_a_warning(console: Console, store: jjq.Store) -> None:
+def test_keyed_topic_offers_a_retention_only_if_it_has_one(console: Console, store: jjq.Store) -> None:
     store.create_topic("people", schema={"id": int}, key="id")
     console.open("topic/people/settings")
+    console.type("history", "36h")
+    assert console.browser.run("return document.forms[0].retention === undefined")
+    with allowing_keyed_retention():
+        store.create_topic("old", schema={"id": int}, key="id", retention="1 day")
+    console.open("topic/old/settings")
     console.type("retention", "36h", "Enter")
     console.see("dialog", "history")
-    console.confirm("Cancel")
-    assert store.topic("people").config.retention_us is None
+    console.confirm("Save")
+    assert store.topic("old").config.retention_us == 36 * 3600 * 10**6
 
 
 def test_settings_show_the_last_redaction(console: Console, store: jjq.Store, monkeypatch) -> None:

@@ -1,12 +1,14 @@
-"""HTTP warns of settings that delete a table's rows, and refuses outdated offsets."""
+"""HTTP refuses settings that delete a table's rows, and outdated offsets."""
 
 
-def test_retention_on_a_keyed_topic_gets_a_warning(front):
+def test_retention_on_a_keyed_topic_is_refused(front):
     definition = {"schema": {"id": "int64"}, "key": ["id"], "retention": "1 day"}
-    assert "history" in front.json("POST", "/api/topics", json=definition | {"name": "t"}, status=201)["warning"]
-    assert "history" in front.json("POST", "/api/topics/t/drafts", json=definition, status=201)["warning"]
-    assert "history" in front.json("PATCH", "/api/topics/t", json={"retention": "2 days"})["warning"]
-    assert "warning" not in front.json("PATCH", "/api/topics/t", json={"retention": None, "history": "1 day"})
+    front.json("POST", "/api/topics", json=definition | {"name": "t"}, status=400)
+    advice = {"retention": None, "history": "7 days"}
+    config = front.json("POST", "/api/topics", json=definition | advice | {"name": "t"}, status=201)["config"]
+    front.json("POST", "/api/topics/t/drafts", json=definition, status=400)
+    front.json("PATCH", "/api/topics/t", json={"retention": "2 days", "history": None}, status=400)
+    assert front.json("GET", "/api/topics/t")["config"] == config
 
 
 def test_table_refuses_end_offsets_from_before_a_revert(front):

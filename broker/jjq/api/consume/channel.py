@@ -345,8 +345,13 @@ class Channel(HidesInternals, Handle):
         if isinstance(delay, datetime):
             now_us = self._topic._log.now_us()
             delay = timedelta(microseconds=due_time_us(delay, now_us) - now_us)
-        check_delay_us(delay)  # only checks the argument
+        self._topic.check_delay(delay, now_us=0)  # it is a duration by now
         self._settle_many(deliveries, "requeued", delay=delay, reason=_check_reason(reason))
+
+    def _limit_backoff(self, delay_s: float) -> float:
+        """Shortens an automatic retry's delay to half of the topic's retention, so that `requeue` accepts it."""
+        limit_us = self._topic.config.unread_age_limit_us
+        return delay_s if limit_us is None else min(delay_s, limit_us // 2 / 1e6)
 
     def release_many(self, deliveries: Iterable[Delivery]) -> None:
         """Returns records for redelivery at once, without using an attempt."""

@@ -240,7 +240,7 @@ class ChannelWorker:
         longest_delay_s = max(first_delay_s, _LONGEST_DELAY_S)
         doublings = min(job.delivery.attempts - 1, 40)
         delay_s = min(first_delay_s * 2**doublings, longest_delay_s)
-        return requeue(delay_s, reason)
+        return requeue(self._channel._limit_backoff(delay_s), reason)
 
     def fail(self, error: BaseException) -> None:
         """Stops the worker. The caller of `run` gets the first such error."""

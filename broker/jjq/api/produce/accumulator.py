@@ -44,8 +44,13 @@ class PushFuture:
 
     def __await__(self) -> Generator[Any, None, Position]:
         """Like `result`, without blocking the event loop."""
-        if not self._batch.finished:
-            yield from self._batch.event().wait().__await__()
+        batch = self._batch
+        if not batch.finished:
+            batch.awaited_indexes.add(self._index)
+            try:
+                yield from batch.event().wait().__await__()
+            finally:
+                batch.awaited_indexes.discard(self._index)
         return self.result()
 
     def done(self) -> bool:
@@ -64,9 +69,13 @@ class PushFuture:
 
     def exception(self, timeout: Timeout = None) -> BaseException | None:
         """Waits like `result`, and returns the error of the push, or None if it succeeded."""
-        self._batch.wait(timeout)
-        batch, _ = self._batch.locate_record(self._index)
-        return batch.error
+        batch = self._batch
+        batch.awaited_indexes.add(self._index)
+        try:
+            batch.wait(timeout)
+            return batch.take_error(self._index)
+        finally:
+            batch.awaited_indexes.discard(self._index)
 
     def add_done_callback(self, callback: Callable[[PushFuture], Any]) -> None:
         """Calls `callback(self)` from the writer thread on completion, or immediately if already done."""
@@ -105,6 +114,7 @@ class PendingBatch:
         "_events",
         "_new_locations",
         "_waiters",
+        "awaited_indexes",
         "error",
         "finished",
         "headers",
@@ -122,6 +132,7 @@ class PendingBatch:
         "started_at",
         "timestamp",
         "topic",
+        "unseen_failures",
         "values",
     )
 
@@ -144,6 +155,8 @@ class PendingBatch:
         self.timestamp: int | None = 0  # the append time: 0 until written, and None if the write reported no time
         self.error: BaseException | None = None
         self.finished = False
+        self.awaited_indexes: set[int] = set()  # the records whose futures are being waited for
+        self.unseen_failures: bytearray | None = None  # after a failure, 1 for each record whose error nobody has seen
         self._waiters: list[threading.Lock] = []
         self._callbacks: deque[Callable[[], Any]] = deque()
         self._events: dict[asyncio.AbstractEventLoop, asyncio.Event] = {}
@@ -262,6 +275,13 @@ class PendingBatch:
         batch, index = self._new_locations[index]
         return batch.locate_record(index)
 
+    def take_error(self, index: int) -> BaseException | None:
+        """Returns the error of a finished record, if any, and records that the caller has seen it."""
+        batch, index = self.locate_record(index)
+        if batch.unseen_failures is not None:
+            batch.unseen_failures[index] = 0
+        return batch.error
+
     # The following methods share no lock, because an interrupt could leave it held.
 
     def wait(self, timeout: Timeout) -> None:
@@ -317,6 +337,9 @@ class PendingBatch:
         """Stores the result, wakes the waiting threads and runs the callbacks."""
         self.error = error
         self.finished = True
+        if error is not None or self._new_locations is not None:
+            for index in self.awaited_indexes.copy():  # now, because the producer may close before a waiter runs
+                self.take_error(index)
         with contextlib.suppress(IndexError):  # a waiter that times out removes itself concurrently
             while True:
                 self._waiters.pop().release()

@@ -30,10 +30,17 @@ from jjq.base.backoff import Backoff, retrying_until
 from jjq.base.checks import Timeout, check_int, check_number, check_timeout, counted, short_repr, to_seconds
 from jjq.base.suggestions import suggest_keywords
 from jjq.columns.buffers import Key, key_to_bytes
-from jjq.columns.deferral import Delay, defer, due_time_us
+from jjq.columns.deferral import Delay, defer
 from jjq.columns.headers import check_headers, headers_size
 from jjq.columns.row_format import RowFormat
-from jjq.errors import BrokerUnavailable, InvalidArgument, JjqError, StoreClosed, TopicDeleted, TopicNotFound
+from jjq.errors import (
+    BrokerUnavailable,
+    InvalidArgument,
+    JjqError,
+    StoreClosed,
+    TopicDeleted,
+    TopicNotFound,
+)
 from jjq.format.requests import MorePartitions
 from jjq.model import check_topic
 
@@ -70,6 +77,9 @@ class Producer:
     failures, such as a full disk, are retried in order for `delivery_timeout_s`. An append that may have taken effect
     is never repeated: its futures fail with an error whose `outcome` is "unknown". `on_error` is called with the future
     of each failed record. `acknowledged` and `failed` count the records so far.
+
+    At its end, a `with` block raises JjqError if a record has failed, unless its future has given the error to the
+    caller, there is an `on_error`, or the block raises another exception.
     """
 
     def __init__(
@@ -123,6 +133,8 @@ class Producer:
         self._flush_count = 0
         self._window_waiters: list[threading.Lock] = []  # one lock for each push that waits for the window
         self._thread: threading.Thread | None = None
+        self._unseen_failures: list[bytearray] = []  # see `PendingBatch.unseen_failures`
+        self._last_error: BaseException | None = None
 
     def push(
         self,
@@ -154,7 +166,7 @@ class Producer:
             self._topics[topic] = target
         if delay is not None:
             given_headers = None if headers is None else check_headers(headers)
-            due_us = due_time_us(delay, target._log.now_us())
+            due_us = target.check_delay(delay, target._log.now_us())
             headers = defer(given_headers, due_us)
         if target._row_format is not None:
             try:
@@ -421,12 +433,28 @@ class Producer:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.close()
+        if kind is None:
+            self._check_failures_were_seen()
 
     async def __aenter__(self) -> Producer:
         return self
 
-    async def __aexit__(self, *_: object) -> None:
+    async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
         await self.aclose()
+        if kind is None:
+            self._check_failures_were_seen()
+
+    def _check_failures_were_seen(self) -> None:
+        """Raises JjqError, once, for the failed records that neither a future nor `on_error` has reported."""
+        with self._mutex:
+            count = sum(flags.count(1) for flags in self._unseen_failures)
+            self._unseen_failures.clear()
+        if count:
+            raise JjqError(
+                f"the producer could not write {counted(count, 'record')}; to handle failures yourself, pass on_error, "
+                f"or check each future inside the block; the last error was: {self._last_error}",
+                outcome="partial" if self.acknowledged else getattr(self._last_error, "outcome", None),
+            ) from self._last_error
 
     async def aflush(self, timeout: Timeout = None) -> None:
         """The awaitable form of `flush`."""
@@ -507,7 +535,11 @@ class Producer:
         try:
             error = self._write(batch, failure)
         except MorePartitions:
-            sub_batches = batch.divide()
+            try:
+                sub_batches = batch.divide()
+            except JjqError as refusal:  # the topic no longer lets keys choose their partitions
+                self._finish(batch, refusal)
+                return
         else:
             divide_until = divide_until or time.monotonic() + max(self._delivery_timeout_s, _ANSWER_S)
             if len(batch.values) == 1 or not blames_a_record(error) or time.monotonic() > divide_until:
@@ -542,6 +574,8 @@ class Producer:
                 self.acknowledged += rows
             else:
                 self.failed += rows
+                if self._on_error is None:
+                    self._track_failure_locked(batch, error)
                 if isinstance(error, TopicDeleted) and self._topics.get(batch.topic.name) is batch.topic:
                     del self._topics[batch.topic.name]  # the next push finds or creates the topic again
             self._notify_locked()
@@ -556,6 +590,14 @@ class Producer:
                         self._on_error(PushFuture(batch, index))
                     except Exception:
                         log.exception("a producer's on_error callback failed")
+
+    def _track_failure_locked(self, batch: PendingBatch, error: BaseException) -> None:
+        """Remembers a batch's records as lost unseen, until their futures give out the error. Keeps no values."""
+        while self._unseen_failures and not any(self._unseen_failures[-1]):
+            self._unseen_failures.pop()
+        batch.unseen_failures = bytearray([1]) * len(batch.values)
+        self._unseen_failures.append(batch.unseen_failures)
+        self._last_error = error
 
     def _next_batch_locked(self) -> PendingBatch | None:
         """Waits for the next due batch. Returns None when the producer is closed and drained."""

@@ -58,6 +58,7 @@ from jjq.errors import (
     TopicExists,
     TopicNotFound,
 )
+from jjq.format import kafka_routing
 from jjq.history.continuation import CORRECT, successor_id
 from jjq.history.swap_record import SwapRecord
 from jjq.history.versions import Change
@@ -123,6 +124,8 @@ def draft(
             if schema is None and old_topic.schema is not None:
                 schema = without_deleted(old_topic.schema) if defaults.key else old_topic.schema
     stored_state = {SWAP: state.to_stored_fields()}
+    if old_topic and defaults:
+        stored_state |= kafka_routing.inherited_entries(old_topic)
     # Requests and staged files name a schema version, and must stay valid in a successor.
     version = old_topic.schema_version if old_topic and defaults and mode == CORRECT else 1
     draft_row = topics.create(
@@ -136,6 +139,10 @@ def draft(
         stored_state=stored_state,
         schema_version=version,
         new_id=partial(successor_id, old_topic.swap.continuation) if old_topic and mode == CORRECT else None,
+        earlier_configs=(TopicConfig.from_dict(row.config) for row in _find_earlier_topics(context, old_topic)),
+        earlier_key_fields=(
+            field for row in _find_earlier_topics(context, old_topic) for field in topics.key_fields(row)
+        ),
     )
     if old_topic and version > 1:
         context.catalog.driver.run(
@@ -144,6 +151,13 @@ def draft(
     if old_topic and mode != CORRECT and (end_offsets := used_end_offsets(context.catalog.driver, old_topic, offsets)):
         return start_at(context, draft_row, [end + gap for end in end_offsets])
     return draft_row
+
+
+def _find_earlier_topics(context: Context, topic: TopicRow | None) -> Iterator[TopicRow]:
+    """Yields a topic, and then its replaced topics, whose settings and key a restore can bring back."""
+    if topic is not None:
+        yield topic
+        yield from hidden_topics.find_replaced(context, topic.name)
 
 
 def swap(

@@ -59,7 +59,10 @@ def reap(context: Context, row: TopicRow) -> bool:
         return False
     context.check_open(write=True)
     try:
-        topics.delete(context, context.topic_row(row.id))
+        current_row = context.topic_row(row.id)
+        if not current_row.config.get("ephemeral"):  # it was altered while it had a holder
+            return False
+        topics.delete(context, current_row)
     except TopicDeleted:
         return False
     return True
@@ -123,7 +126,7 @@ class RecordLimit:
             return True
         floor = self._first_unread_offset(partition, end)
         self._floors[partition] = floor
-        if end + rows - floor <= self._max_records:
+        if end + rows - floor <= self._max_records or self._has_become_durable():
             return True
         if self._policy == "refuse" and rows > self._max_records:
             raise RecordTooLarge(
@@ -138,6 +141,13 @@ class RecordLimit:
         self._context.coordinator.add_dropped(self._topic.id, rows)
         return False
 
+    def _has_become_durable(self) -> bool:
+        """Returns whether `alter_topic` has ended the limit since this handle was opened."""
+        if self._topic.config.ephemeral:
+            with contextlib.suppress(TopicDeleted):
+                self._topic.refresh()
+        return not self._topic.config.ephemeral
+
     def _first_unread_offset(self, partition: int, end: int) -> int:
         """The lowest offset that a live holder has yet to read, or the earliest offset without holders."""
         holders = self._context.coordinator.holders(self._topic.id)
@@ -150,7 +160,7 @@ class RecordLimit:
     def trim_after_append(self, partition: int, end: int) -> None:
         """Drops the oldest segments that exceed the bound."""
         start = self._start_offsets.get(partition, 0)
-        if end - start <= self._max_records:
+        if end - start <= self._max_records or self._has_become_durable():
             return
         with self._mutex:
             row, segments = self._context.catalog.segments(self._topic.id, partition, 0, end)

@@ -81,8 +81,6 @@ TOPIC_INFO = shape(
     paused=bool,
     schema=dict | None,
     config=dict,
-    warning=str,
-    optional=["warning"],
 )
 SUBSCRIBER = shape(
     "Subscriber",

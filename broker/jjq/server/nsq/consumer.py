@@ -125,7 +125,9 @@ class NsqConsumer:
 
     def settle(self, command: str, ids: Sequence[str], delay_ms: int) -> bytes:
         """Apply FIN, REQ or TOUCH. Return an error frame for each message that is not in flight."""
-        options = {"delay": delay_ms / 1000} if command == "REQ" else {}
+        options = {}
+        if command == "REQ":  # as nsqd does, shorten a delay that is too long
+            options["delay"] = self._tracker.channel._limit_backoff(delay_ms / 1000)  # noqa: SLF001
         fin_errors = self._report_fins(wait=True)
         failed_ids = self._tracker.settle(ACTIONS[command], ids, **options)
         self.counts[command] += len(ids) - len(failed_ids)

@@ -14,7 +14,7 @@ from jjq.server.http.bodies import TOPIC_NAME, NewDraft, Rename
 from jjq.server.http.parameters import TOPIC
 from jjq.server.http.requests import Json, Request
 from jjq.server.http.responses import TOPIC_INFO, shape
-from jjq.server.http.routes.topics import parse_columns, topic_json, topic_json_with_warning
+from jjq.server.http.routes.topics import parse_columns, topic_json
 from jjq.server.http.routing import RouteTable, path, query
 from jjq.server.operations import rights
 
@@ -37,7 +37,7 @@ async def draft_topic(request: Request) -> Response:
     if "schema" in body:
         body["schema"] = parse_columns(body["schema"])
     draft = await request.run(request.store.draft_topic, request.arguments["topic"], **body)
-    return Json(await request.run(topic_json_with_warning, draft, body), 201)
+    return Json(await request.run(topic_json, draft), 201)
 
 
 @table.operation(

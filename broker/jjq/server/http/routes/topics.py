@@ -13,9 +13,8 @@ from jjq.access.by_name import by_name
 from jjq.api.topic import Topic
 from jjq.base.checks import short_repr
 from jjq.columns.type_names import parse_data_type
-from jjq.config import retention_warning
 from jjq.errors import DamagedSegment, InvalidArgument, StoreError
-from jjq.model import SegmentInfo, TopicOffsets, visible_name
+from jjq.model import SegmentInfo, TopicOffsets
 from jjq.server.auth.guard import ANY
 from jjq.server.http.bodies import NewTopic, TopicChanges, Trim
 from jjq.server.http.cursors import convert_start
@@ -91,7 +90,7 @@ async def create_topic(request: Request) -> Response:
     columns = body.pop("schema", None)
     schema = None if columns is None else parse_columns(columns)
     topic = await request.run(request.store.create_topic, name, schema=schema, **body)
-    return Json(await request.run(topic_json_with_warning, topic, body), 201)
+    return Json(await request.run(topic_json, topic), 201)
 
 
 def topic_json(topic: Topic) -> dict[str, Any]:
@@ -104,14 +103,6 @@ def topic_json(topic: Topic) -> dict[str, Any]:
         info["redacted_at"] = format_instant(info["redacted_at"])
     columns = columns_json(topic)
     return {**info, "created_at": format_instant(info["created_at"]), "paused": topic.paused, "columns": columns}
-
-
-def topic_json_with_warning(topic: Topic, settings: dict[str, Any]) -> dict[str, Any]:
-    """Describe a topic, with any warning about the settings that it has just been given."""
-    description = topic_json(topic)
-    if warning := retention_warning(visible_name(topic.name), topic.config, settings):
-        description["warning"] = warning
-    return description
 
 
 def columns_json(topic: Topic) -> list[dict[str, Any]] | None:
@@ -173,7 +164,7 @@ async def alter_topic(request: Request) -> dict[str, Any]:
     schema = None if columns is None else parse_columns(columns)
     topic = await request.run(request.store.alter_topic, request.arguments["topic"], add_columns=schema, **body)
     request.state.topics.forget(topic.name)
-    return await request.run(topic_json_with_warning, topic, body)
+    return await request.run(topic_json, topic)
 
 
 @table.operation(

@@ -13,10 +13,18 @@ function requireUnit(text, label) {
   return text;
 }
 
+const UNIT_NAMES = new Map([["s", "second"], ["m", "minute"], ["h", "hour"], ["d", "day"], ["w", "week"]]);
+
+// Writes out a unit of one letter, so that a confirmation shows what the broker will read. The broker refuses M.
+function spellUnit(text) {
+  const [, amount, letter] = /^([\d.]+)\s*([smhdwSHDW])$/.exec(text) ?? [];
+  return letter ? `${amount} ${UNIT_NAMES.get(letter.toLowerCase())}${amount === "1" ? "" : "s"}` : text;
+}
+
 // `name` is the key in a request, and `stored` the key in the topic's config. `unset` says what an empty field means;
 // a field without it is required.
 const setting = (name, label, unset, options) => ({ name, stored: name, label, unset, format: String, parse: String, ...options });
-const duration = (name, label, unset) => setting(name, label, unset, { stored: `${name}_us`, format: exactDuration });
+const duration = (name, label, unset) => setting(name, label, unset, { stored: `${name}_us`, format: exactDuration, parse: spellUnit });
 const bytes = (name, label, unset) => setting(name, label, unset, { format: exactSize, parse: requireUnit });
 const integer = (name, label, unset) => setting(name, label, unset, { parse: parseInteger });
 const choice = (name, label, choices) => setting(name, label, undefined, { choices });
@@ -30,15 +38,18 @@ const retentionWaits = setting("retention_waits", "Wait for consumers (names, or
 // Returns [title, settings, warning] triples. A change in a group with a warning needs confirmation.
 export function settingGroups(topic, session) {
   const deletes = "Records beyond the new limits are deleted permanently.";
+  const { key, retention_us, retention_bytes, retention_segments } = topic.config;
+  // A keyed topic refuses a new retention, but an existing one can be raised or removed.
+  const showsLimits = !key || Boolean(retention_us || retention_bytes || retention_segments);
   const deletesRows = `${deletes} This includes current rows, and reads of the table then fail. To keep them, set a history instead.`;
+  const limits = [
+    duration("retention", "Keep records for", "unlimited"),
+    bytes("retention_bytes", "Size per partition", "unlimited"),
+    integer("retention_segments", "Segments per partition", "unlimited"),
+  ];
   return [
-    ["Retention", [
-      duration("retention", "Keep records for", "unlimited"),
-      bytes("retention_bytes", "Size per partition", "unlimited"),
-      integer("retention_segments", "Segments per partition", "unlimited"),
-      retentionWaits,
-    ], topic.config.key ? deletesRows : deletes],
-    (topic.config.key || topic.config.cleanup_policy === "compact") && !topic.config.ephemeral && ["History", [
+    ["Retention", [...(showsLimits ? limits : []), retentionWaits], key && showsLimits ? deletesRows : deletes],
+    (key || topic.config.cleanup_policy === "compact") && !topic.config.ephemeral && ["History", [
       duration("history", "Keep replaced and deleted rows for", "unlimited"),
     ], "Older changes are deleted permanently. The current rows stay."],
     topic.config.ephemeral && ["Capacity", [
@@ -61,7 +72,7 @@ export function settingGroups(topic, session) {
       bytes("max_record_bytes", "Largest record"),
       bytes("max_batch_bytes", "Largest batch"),
     ]],
-    !topic.config.key && ["Partitioning", [
+    !key && ["Partitioning", [
       integer("partitions", "Partitions"),
     ], "Partitions cannot be removed, and keys may map to different partitions afterwards."],
   ].filter(Boolean);

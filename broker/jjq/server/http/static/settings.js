@@ -45,7 +45,8 @@ function settingsForm(topic, session) {
     const warnings = [...new Set(changed.flatMap((each) => each.warning ?? []))];
     if (!warnings.length) return action();
     const lines = changed.map((each) => {
-      const [before, after] = [each.saved, entered(each)].map((text) => text || each.unset || "none");
+      const value = body[each.name];
+      const [before, after] = [each.saved, typeof value === "string" ? value : entered(each)].map((text) => text || each.unset || "none");
       return `${each.label}: ${before} → ${after}`;
     });
     const content = [...lines, ...warnings].map((text) => element("p", {}, text));

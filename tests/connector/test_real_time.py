@@ -37,6 +37,7 @@ class Query:
     def __init__(self, store, **options):
         self.source = loaded(real_time.create_source(request(store, options))[1])
         self.driver = stream(store, startingOffsets="earliest", **options)
+        self.driver.is_real_time = True
         self.at = json_round_trip(self.driver.initialOffset())
 
     def begin(self, index=0, count=1):
@@ -156,7 +157,7 @@ def test_base_is_read_in_one_batch_or_by_catching_up(store):
     topic.delete_many(range(10))
     pass_history(store)
     topic.push_many([{"id": each} for each in range(30, 40)])
-    whole, cut = Query(store), Query(store)
+    whole, cut = Query(store, latestByKey=False), Query(store, latestByKey=False)
     assert ids(whole.batch(29) + whole.batch(1)) == list(range(10, 40))
     cut.begin()
     cut.take(2)
@@ -181,13 +182,18 @@ def test_event_time_backlog_must_be_finished_first(store):
 def test_schema_changes_are_noticed_during_a_batch(store):
     topic = store.create_topic("t", schema={"id": pa.int32()})
     topic.push({"id": 0})
-    strict, lenient = Query(store, failOnNewColumns=True), Query(store)
+    strict, lenient = Query(store), Query(store, failOnNewColumns=False)
     for query in (strict, lenient):
         query.begin()
         query.take(1)
     topic.push_table(pa.table({"id": [1], "more": [2]}), merge_schema=True)
+    assert strict.take(1) == []
+    strict.finish()
     with pytest.raises(jjq.SchemaMismatch):
-        strict.take(1)
+        strict.begin()
+    restarted = Query(store)
+    restarted.at = strict.at
+    assert [(row["id"], row["more"]) for row in restarted.batch(1)] == [(1, 2)]
     assert ids(lenient.take(1)) == [1]
     topic.push({"id": 1 << 40})
     with pytest.raises(jjq.SchemaMismatch):

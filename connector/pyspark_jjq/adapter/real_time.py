@@ -23,6 +23,7 @@ from pyspark_jjq.real_time.sink import RealTimeSink
 from pyspark_jjq.real_time.source import RealTimeSource
 from pyspark_jjq.session_tables import options_for_read
 from pyspark_jjq.stores import open_store
+from pyspark_jjq.write.stream_tables import apply_stream_settings
 from pyspark_jjq.write.stream_targets import record_real_time_partitioning
 from pyspark_jjq.write.validation import resolve_destination
 from pyspark_jjq.write.writer import sink_options, store_for_stream, warn_if_new
@@ -81,16 +82,22 @@ def create_source(request: ReadRequest) -> tuple[dict[str, Any], RealTimeSource]
             rows, StructType(list((used_fields | {name: schema[name] for name in position_types}).values()))
         )
     reply = {"topic": topic.name, "tasks": options.min_partitions or 1, "schema": sent_rows.schema.jsonValue()}
-    return reply, RealTimeSource(options, rows, topic, sent_rows)
+    source = RealTimeSource(options, rows, topic, sent_rows)
+    if "passed" in request:
+        source.set_passed_paths(request["passed"])
+    return reply, source
 
 
 def create_sink(request: WriteRequest) -> RealTimeSink:
     """Check a write in real-time mode, prepare its topic, and return the sink that its tasks run."""
     raw_options = sink_options_of(request)
     _refuse_options(raw_options, _MICRO_BATCH_WRITES, "writes at least once")
+    _refuse_options(raw_options, ["userMetadata"], "commits no versions")
     schema = StructType.fromJson(request["schema"])
     options = sink_options(raw_options, schema)
     check_defaults(request, schema)
+    if "table" in request:
+        apply_stream_settings(options)
     target = resolve_destination(options, schema, streaming=True)
     if "format" in request:
         store = store_for_stream(target, request["batch"])  # creates a missing topic

@@ -11,7 +11,7 @@ import pyarrow as pa
 from pyspark.sql.datasource import InputPartition
 from pyspark.sql.types import IntegerType, StructField, StructType
 
-from jjq import Forbidden, JjqError, Store, StoreReadOnly, Topic
+from jjq import Forbidden, JjqError, Store, StoreReadOnly
 from jjq.integration import QuerySource, column_paths
 from pyspark_jjq import versions
 from pyspark_jjq.adapter.messages import StreamRequest
@@ -33,10 +33,6 @@ Json = dict[str, object]
 
 class AdapterStream(ResumingStreamReader):
     _may_report = True
-
-    def __init__(self, options: SourceOptions, rows: RowFormat, topics: Sequence[Topic]) -> None:
-        super().__init__(options, rows, topics)
-        self._planner.new_columns.used_schema = None
 
     @property
     def max_rows(self) -> int | None:
@@ -72,9 +68,6 @@ class AdapterStream(ResumingStreamReader):
         start = self._checkpoint.offsets or NO_OFFSETS
         offsets = position_in(json.dumps(start.to_json())) if has_failed else None
         self._report(lambda store: store.backend.jobs().set_failed_start(source, request["query_id"], offsets))
-
-    def use_columns(self, used_schema: StructType) -> None:
-        self._planner.new_columns.set_used_schema(used_schema)
 
     def _report(self, send: Callable[[Store], None]) -> None:
         """Send a report for the query's status. A failure does not stop the query."""

@@ -102,6 +102,8 @@ class DriverCalls:
                 stream.report_start(request, has_failed=False)
             case "watermark":
                 stream.expect_watermark()
+            case "passed":
+                stream.set_passed_paths(request["passed"])
             case "commit":
                 stream.commit(end)
         return Message(None if offsets is None else json.dumps(offsets))

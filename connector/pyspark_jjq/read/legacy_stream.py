@@ -14,7 +14,7 @@ from pyspark.sql.datasource import InputPartition
 
 from jjq import JjqError, Topic
 from pyspark_jjq.errors import message_first
-from pyspark_jjq.options.boundaries import LATEST, Edge, Instant, OffsetsByTopic, TimesByTopic, Version
+from pyspark_jjq.options.boundaries import Edge, Instant, OffsetsByTopic, TimesByTopic, Version
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read import ranges
 from pyspark_jjq.read.offsets import INITIAL, StreamOffsets
@@ -67,7 +67,7 @@ class LegacyStreamReader(ResumingStreamReader):
         try:
             resume_token = self._find_resume_token()
             if resume_token is None or resume_token.start is None:
-                initial_offsets = self._resolve_boundary(self.options.starting or LATEST, end=False).to_json()
+                initial_offsets = self._resolve_boundary(self._starting, end=False).to_json()
         except JjqError as error:  # a restarted query needs no start, and a new one gets the error from initialOffset
             if error.retryable:
                 raise

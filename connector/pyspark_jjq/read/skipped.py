@@ -1,4 +1,4 @@
-"""Tells a new query how much its default start skips. Kafka's source starts at the end, but Delta Lake's does not."""
+"""Tells a new query how much it skips of topics without a schema, which start at the end as in Kafka's source."""
 
 from __future__ import annotations
 

@@ -22,8 +22,8 @@ from pyspark_jjq.read.corrections import SkippedCorrections
 from pyspark_jjq.read.emptied import EmptiedFeeds
 from pyspark_jjq.read.event_time.column import NULL_TIME, check_topics
 from pyspark_jjq.read.event_time.disorder import BacklogSlices, DisorderWatch
-from pyspark_jjq.read.hidden_deletes import hides_deletes, warn_of_hidden_deletes
 from pyspark_jjq.read.idle_wait import IdleWait
+from pyspark_jjq.read.keyed_reads import check_stream_choice
 from pyspark_jjq.read.micro_batches import MicroBatchPlanner
 from pyspark_jjq.read.offsets import INITIAL, Backlog, StreamOffsets, StreamPosition, TopicPositions
 from pyspark_jjq.read.progress import CheckpointTracker, ProgressReporter
@@ -64,7 +64,6 @@ class BaseStreamReader(DataSourceStreamReader):
         self._commits = WholeCommits(options, bool(rows.commit_columns))
         self._emptied_feeds = EmptiedFeeds(options, self.policy)
         self._disorder = DisorderWatch(options)
-        self._topics_with_hidden_deletes = [topic.name for topic in topics if hides_deletes(rows, topic)]
         self._reporter: ProgressReporter | None = None
         self.query_id: str | None = None  # only the adapter knows it
         self._checkpoint = CheckpointTracker(asynchronous=options.async_progress)
@@ -73,7 +72,9 @@ class BaseStreamReader(DataSourceStreamReader):
         self._polled_end_offsets: StreamOffsets | None = None  # at the last poll
         self._target_offsets: StreamOffsets | None = None  # where an AvailableNow query ends
         self._idle_wait = IdleWait(options.path)
-        self._may_skip = options.starting is None
+        # Topics without a schema have the columns of Kafka's source, and so also its default start.
+        self._starting = options.starting or (LATEST if rows.has_kafka_columns else EARLIEST)
+        self._may_skip = options.starting is None and self._starting == LATEST
         self._check_order(topics)
 
     def _check_order(self, topics: Sequence[Topic]) -> None:
@@ -87,6 +88,10 @@ class BaseStreamReader(DataSourceStreamReader):
                 option="eventTimeOrder",
             )
 
+    def set_passed_paths(self, paths: Sequence[Sequence[str]]) -> None:
+        """Record which columns and nested fields the query passes on to its sink; see `new_columns`."""
+        self._planner.new_columns.set_passed_paths(paths)
+
     def initialOffset(self) -> dict[str, object]:
         """Return the start of a query that has no checkpoint.
 
@@ -96,7 +101,7 @@ class BaseStreamReader(DataSourceStreamReader):
         self._checkpoint.record_initial_request()
         if self._initial_offsets is None:  # Spark asks twice, and "latest" must not move in between
             try:
-                start = with_retries(lambda: self._resolve_boundary(self.options.starting or LATEST, end=False))
+                start = with_retries(lambda: self._resolve_boundary(self._starting, end=False))
             except JjqError as error:
                 self._initial_error = error
                 return NO_OFFSETS.to_json()
@@ -161,6 +166,9 @@ class BaseStreamReader(DataSourceStreamReader):
             )
             return start
         self._idle_wait.found_records()
+        if self.is_real_time:  # its tasks only end their batch at a new column, so that the batch is committed
+            selected_ids = [topic.id for name, topic in end.topics.items() if self.options.selection.selects(name)]
+            self._planner.new_columns.check_topics(selected_ids)
         return self._tasks.to_checkpoint(start_offsets, end)
 
     def _advance(
@@ -370,13 +378,9 @@ class BaseStreamReader(DataSourceStreamReader):
                 topic = find_topic(open_store(self.options.path), name)
                 if topic is not None and topic.id == view.id:
                     self.rows.check(topic)
+                    check_stream_choice(self.options, topic)
                     self._check_order([topic])
                     self._checked_ids.add(view.id)
-                    if hides_deletes(self.rows, topic):
-                        self._topics_with_hidden_deletes.append(name)
-        # Warn here and not in __init__, because Spark also creates the reader in other processes.
-        warn_of_hidden_deletes(self._topics_with_hidden_deletes)
-        self._topics_with_hidden_deletes = []
 
     def _deleted_topics(self, start: StreamOffsets, views: Mapping[str, TopicView]) -> dict[str, TopicPositions]:
         """Report newly deleted topics and return their positions, marked as gone."""

@@ -11,18 +11,17 @@ from __future__ import annotations
 import contextlib
 import logging
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import pyarrow as pa
 
-from jjq import InvalidArgument, Topic, TopicDeleted
+from jjq import InvalidArgument, SchemaMismatch, Slice, Topic, TopicDeleted
 from jjq.integration import SEALED_BATCH_BYTES, TablePart, plan_first_batch, read_parts, retry_for_new_bases, tail
 from pyspark_jjq.options.parse import BrokerUrl, SourceOptions
 from pyspark_jjq.read import ranges
 from pyspark_jjq.read.conversion import Converter
 from pyspark_jjq.read.emptied import report_if_emptied
-from pyspark_jjq.read.new_columns import NewColumns
 from pyspark_jjq.read.offsets import StreamOffsets, StreamPosition
 from pyspark_jjq.read.reader import prune_slices
 from pyspark_jjq.read.rows import RowFormat
@@ -38,6 +37,10 @@ _MAX_AWAITED = 256  # the partitions that a broker watches for one request
 _POLL_S = 0.02  # for the others
 
 
+class _NewColumnError(Exception):
+    """The next records have a column at which the query must stop."""
+
+
 class RealTimeSource(BaseStreamReader):
     """Created on the driver, and pickled for the children. Spark gets the columns in `sent_rows`."""
 
@@ -48,8 +51,6 @@ class RealTimeSource(BaseStreamReader):
         self._topic_name = topic.name
         self._batch_count = 0
         self._driver_path = DriverPath.of(options.path)
-        self._new_columns = NewColumns(options, rows, [topic])
-        self._new_columns.set_used_schema(sent_rows.schema)
 
     def begin(self, index: int, count: int, start: dict[str, Any], latest: dict[str, Any]) -> None:
         """Begin a batch as task `index` of `count`, at the offsets `start`.
@@ -100,8 +101,15 @@ class RealTimeSource(BaseStreamReader):
     def next_message(self, seconds: float) -> Any:
         """Return the next rows as an Arrow message, or empty bytes if no rows arrive within `seconds`.
 
-        Return None to end the batch, if the topic has been created, deleted or replaced.
+        Return None to end the batch, if the topic has been created, deleted or replaced, or if the query must stop at a
+        new column. The driver raises that error before the next batch. A failed batch would be repeated on a restart.
         """
+        try:
+            return self._next_message(seconds)
+        except _NewColumnError:
+            return None
+
+    def _next_message(self, seconds: float) -> Any:
         self._has_read = True
         self._sent_batch = None
         deadline = time.monotonic() + seconds
@@ -171,10 +179,16 @@ class RealTimeSource(BaseStreamReader):
         for partition, end, slices, batch in tail(
             store, topic, positions, converter.columns, converter.metadata, seconds
         ):
-            self._new_columns.check(slices)
+            self._check_columns(slices)
             self._positions |= self._sweep_end_positions
             self._sweep_end_positions = {partition: StreamPosition(*end)}
             yield batch
+
+    def _check_columns(self, slices: Sequence[Slice]) -> None:
+        try:
+            self._planner.new_columns.check(slices)
+        except SchemaMismatch:
+            raise _NewColumnError from None
 
     def _poll(self, seconds: float) -> TopicView | None:
         """Wait up to `seconds` for records. Return the view of the topic that now has the source's name, if any."""
@@ -256,7 +270,7 @@ class RealTimeSource(BaseStreamReader):
         if sum(end.offset - start.offset for start, end in log_ranges.values()) >= _PRUNED_ROWS:
             slice_groups = prune_slices(self.options, self.rows, view, slice_groups)
         slices = [log_slice for group in slice_groups for log_slice in group]
-        self._new_columns.check([*slices, *(log_slice for scan in base_scans for log_slice in scan.log or ())])
+        self._check_columns([*slices, *(log_slice for scan in base_scans for log_slice in scan.log or ())])
         if base_scans:
             topic_log.topic.refresh()  # a base may have a widened column
         columns = topic_log.topic.select(self._converter.columns)

@@ -67,8 +67,9 @@ public final class RealTimeStream extends TopicStream implements SupportsRealTim
     if (topic == null) {
       return super.reads(columns);
     }
+    sendPassedColumns();
     ObjectNode request = arguments.deepCopy();
-    Call call = new Call("real_time_source", withUsed(request, columns));
+    Call call = new Call("real_time_source", withUsed(withPassed(request), columns));
     return new RealTimeReads(
         new RealTimeRole(call), Call.schema(call.answer().get("schema")), schema, failures);
   }

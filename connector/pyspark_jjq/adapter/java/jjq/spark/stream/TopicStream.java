@@ -1,6 +1,7 @@
 package jjq.spark.stream;
 
 import com.fasterxml.jackson.databind.JsonNode;
+import com.fasterxml.jackson.databind.node.ArrayNode;
 import com.fasterxml.jackson.databind.node.ObjectNode;
 import java.io.IOException;
 import java.util.HashMap;
@@ -44,6 +45,7 @@ public class TopicStream
   private volatile Offset latest; // the ends of the partitions at the last poll
   private volatile StructType used; // the columns of the last micro-batch
   private PartitionReaderFactory reads; // of those columns
+  private volatile ArrayNode passed; // the columns that reach the sink, once Python knows them
   private boolean isPolled;
   private boolean hasTarget; // where an availableNow query ends
   private boolean hasWatermark;
@@ -82,7 +84,27 @@ public class TopicStream
     if (hasWatermark) {
       link.call(request("watermark"));
     }
+    if (passed != null) {
+      link.call(withPassed(request("passed")));
+    }
     return answer;
+  }
+
+  /** Tells Python once which columns the query passes on. Its plan does not exist yet at `open`. */
+  protected void sendPassedColumns() {
+    if (passed == null) {
+      passed = PassedColumns.of(this);
+      if (passed != null) {
+        call(withPassed(request("passed")));
+      }
+    }
+  }
+
+  protected ObjectNode withPassed(ObjectNode request) {
+    if (passed != null) {
+      request.set("passed", passed);
+    }
+    return request;
   }
 
   private static ObjectNode request(String operation) {
@@ -122,6 +144,7 @@ public class TopicStream
 
   @Override
   public InputPartition[] planInputPartitions(Offset start, Offset end) {
+    sendPassedColumns();
     hasUnloggedStart = false;
     return TaskReads.tasks(
         call(request("tasks").put("start", start.json()).put("end", end.json())));
@@ -249,6 +272,7 @@ public class TopicStream
 
   /** The end of the next micro-batch, without regard to other streams. */
   Offset ownEnd(Offset start, ReadLimit limit) {
+    sendPassedColumns();
     ObjectNode request =
         request("end")
             .put("query_id", RunningQuery.id())

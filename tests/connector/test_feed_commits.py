@@ -8,7 +8,9 @@ import pytest
 from pyspark.sql.types import StructField, StructType
 
 import jjq
+from jjq.base.clock import to_us
 from pyspark_jjq import versions
+from pyspark_jjq.adapter.changes_clause import range_options
 from pyspark_jjq.adapter.definition import topic_arguments
 from tests.readers.model import moment
 from tests.support.adapter_requests import Adapter
@@ -134,7 +136,7 @@ def test_checkpoint_inside_a_commit_resumes(store):
     create(store, partitions=2)
     for n in range(3):
         commit(store, list(range(6)), n)
-    reader = stream(store, startingOffsets="earliest", maxOffsetsPerTrigger=4)  # cuts as earlier releases did in a feed
+    reader = stream(store, latestByKey=False, maxOffsetsPerTrigger=4)  # cuts as earlier releases did in a feed
     at, _ = advance(reader, reader.initialOffset())
     assert list(micro_batches(store, at, maxOffsetsPerTrigger=8)) == [[0, 0, *[1] * 6], [2] * 6]
 
@@ -209,15 +211,53 @@ def test_batch_from_a_version_cannot_end_inside_a_recorded_one(store):
 
 
 @pytest.mark.parametrize("timestamps", ["broker", "producer"])
-def test_ending_timestamp_of_a_commit_leaves_it_out_with_a_warning(store, caplog, timestamps):
+@pytest.mark.parametrize("reader_of", [batch, stream])
+def test_ending_timestamp_of_a_commit_needs_a_choice(store, reader_of, timestamps):
     create(store, timestamps=timestamps)
     for n in (1, 2, 3):
         commit(store, [n], n)
+    time = read(store, batch, startingVersion=2)[0]["_commit_timestamp"].isoformat()
+
+    def read_until(**options):
+        reader = reader_of(store, readChangeFeed=True, endingTimestamp=time, **options)
+        if reader_of is batch:
+            return [row["n"] for row in rows(reader, reader.partitions())]
+        reader.prepareForTriggerAvailableNow()
+        return [row["n"] for row in advance(reader, reader.initialOffset())[1]]
+
+    with pytest.raises(jjq.InvalidArgument) as raised:
+        read_until()
+    assert raised.value.details["option"] == "endingTimestamp"
+    assert sorted(read_until(endingBoundInclusive=True)) == [1, 2]
+    assert read_until(endingBoundInclusive=False) == [1]
+
+
+@pytest.mark.parametrize(("includes_end", "expected"), [(True, [1, 2]), (False, [1])])
+def test_changes_clause_may_end_at_a_commit(store, includes_end, expected):
+    create(store)
+    for n in (1, 2, 3):
+        commit(store, [n], n)
     time = read(store, batch, startingVersion=2)[0]["_commit_timestamp"]
-    assert [row["n"] for row in read(store, batch, endingTimestamp=time.isoformat())] == [1]
-    (warning,) = caplog.records
-    assert [row["n"] for row in read(store, batch, endingTimestamp=warning.args[-1])] == [1, 2]
-    assert caplog.records == [warning]
+    clause = {"deduplication": "none", "unit": "time", "start": 0, "includes_start": True}
+    options = range_options(clause | {"end": to_us(time), "includes_end": includes_end})
+    assert sorted(row["n"] for row in read(store, batch, **options)) == expected
+
+
+def test_producer_s_timestamp_at_the_end_is_no_commit(store):
+    topic = create(store, key=None, timestamps="producer")
+    times = [moment(), moment()]
+    for n, time in enumerate(times):
+        topic.push({"id": 1, "n": n}, timestamp=time, partition=0)
+    assert [row["n"] for row in read(store, batch, endingTimestamp=times[1].isoformat())] == [0]
+
+
+@pytest.mark.embedded
+@pytest.mark.parametrize("options", [{"readChangeFeed": True}, {"endingTimestamp": "-1 hour"}])
+def test_inclusive_end_needs_a_feed_and_a_time(store, options):
+    create(store, key=None)
+    with pytest.raises(jjq.InvalidArgument) as raised:
+        batch(store, endingBoundInclusive=True, **options)
+    assert raised.value.details["option"] == "endingBoundInclusive"
 
 
 @pytest.mark.parametrize("reader_of", [batch, stream])

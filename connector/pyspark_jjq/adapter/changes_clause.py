@@ -32,10 +32,12 @@ def range_options(clause: Mapping[str, Any]) -> dict[str, str]:
     start = clause["start"]
     end = clause["end"]
     if clause["unit"] == "time":
-        # An exclusive start or an inclusive end moves its bound by one microsecond.
-        times = {"startingtimestamp": start + (not clause["includes_start"])}
-        times |= {} if end is None else {"endingtimestamp": end + clause["includes_end"]}
-        return {name: time_of(us).isoformat() for name, us in times.items()}
+        # An exclusive start moves its bound by one microsecond.
+        options = {"startingtimestamp": time_of(start + (not clause["includes_start"])).isoformat()}
+        if end is not None:
+            options["endingtimestamp"] = time_of(end).isoformat()
+            options["endingboundinclusive"] = str(clause["includes_end"])
+        return options
     first_version = parse_version(start) + (not clause["includes_start"])
     if end is None:
         return {"startingversion": str(first_version)}

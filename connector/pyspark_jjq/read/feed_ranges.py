@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import logging
+import itertools
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
-from jjq import Slice
+from jjq import InvalidArgument, Slice, Topic
 from jjq.integration import (
     LogAccess,
     LogPosition,
@@ -16,13 +16,13 @@ from jjq.integration import (
     resolve_times,
     round_up_to_version,
     starting_offsets,
+    versions_after,
     with_closed_end,
 )
 from pyspark_jjq.options.boundaries import LATEST, Version
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.stores import TopicView, pinned_topic
 
-_log = logging.getLogger("jjq.spark")
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 # The range of a datetime, in microseconds since 1970.
 _FIRST_US = -62_135_596_800_000_000
@@ -44,7 +44,8 @@ def at_version(options: SourceOptions, version: Version, view: TopicView) -> dic
 def at_times(options: SourceOptions, times: Mapping[int, int], view: TopicView, *, end: bool) -> dict[int, int]:
     """Return, for each partition, the offset up to which changes had become visible at its time.
 
-    The offsets may be beyond the view's end offsets. `end` says that the times end a read.
+    The offsets may be beyond the view's end offsets. `end` says that the times end a read. Raises InvalidArgument if
+    that end is the time of a commit, and the options do not say whether the read has that commit.
     """
     topic = pinned_topic(options.path, view.id)
 
@@ -53,16 +54,29 @@ def at_times(options: SourceOptions, times: Mapping[int, int], view: TopicView, 
         return topic.resolve(position, end=end, partitions=list(times))
 
     offsets = resolve(added_us=0)
-    latest_us = max(times.values(), default=0)
-    ends_early = end and any(offset < view.offsets[p].end for p, offset in offsets.items())
-    if ends_early and resolve(added_us=1) != offsets:
-        _log.warning(
-            "topic %r has a commit at exactly the feed's ending time. That end is exclusive, unlike Delta Lake's "
-            "endingTimestamp; to include the commit, end at %s",
-            view.name,
-            time_of(latest_us + 1).isoformat(),
-        )
+    ends_early = any(offset < view.offsets[p].end for p, offset in offsets.items())
+    if end and options.is_ending_ambiguous and ends_early:
+        ending_us = max(times.values())  # all partitions have the same time
+        if resolve(added_us=1) != offsets and _is_commit_time(topic, ending_us, offsets):
+            raise InvalidArgument(
+                f"topic {view.name!r} has a commit at exactly the endingTimestamp, {time_of(ending_us).isoformat()}. To "
+                "read that commit too, as Delta Lake does, set endingBoundInclusive to true. To leave it to a read that "
+                "starts at that time, set it to false",
+                option="endingTimestamp",
+                topic=view.name,
+            )
     return offsets
+
+
+def _is_commit_time(topic: Topic, us: int, offsets: Mapping[int, int]) -> bool:
+    """Return whether the changes that begin at `offsets` and at the time `us` have that time as `_commit_timestamp`.
+
+    A producer's timestamp also divides a feed, often at a round time, but such a push has the time of its version.
+    """
+    if topic.config.timestamps != "producer":
+        return True
+    version_times = (version.time for version in versions_after(topic, offsets))
+    return us in itertools.takewhile(lambda time: time <= us, version_times)
 
 
 def ends_with_version(options: SourceOptions, has_commit_columns: bool) -> bool:

@@ -74,6 +74,7 @@ def decode(
     """Replace the column `value` with the columns that it encodes, as a pipe does. Kafka's other columns get a `_`.
 
     With `schema`, other fields are ignored. With `subject`, the columns are those of all its versions in the registry.
+    Protobuf with a registry needs `subject` beside `schema`, to follow renamed fields.
     With neither, which a stream allows only with `proto`, a pass over the frame finds them. With `key`, a null value becomes a
     row with `_deleted` set. A record that does not fit fails the query, or with `on_error="keep"` becomes a row with
     `_error` and `_value`. With `on_error="rescue"`, unknown fields and values that do not fit an inferred column go
@@ -183,14 +184,13 @@ def _resolve_columns(frame: DataFrame, call: _Call, declared_columns: pa.Schema,
     if subject is not None and not has_versions and (call.has_schema or decoding.format != "avro"):
         raise InvalidArgument("subject names schemas in a registry; use it with protobuf, or with avro and no schema")
     if subject is None and has_versions and call.has_schema:
-        warnings.warn(
-            "without subject, a column of schema can be null in records whose Protobuf field has an earlier or later "
-            "name; pass subject, usually 'TOPIC-value', to follow renamed fields",
-            stacklevel=3,
+        raise InvalidArgument(
+            "a column of schema would be null in records whose Protobuf field has an earlier or later name; pass "
+            "subject, usually 'TOPIC-value', so that decode follows renamed fields"
         )
     if subject is not None:
         inferred_columns = reader.subject_columns(subject, declared_columns)
-    elif call.has_schema and (frame.isStreaming or not has_versions):
+    elif call.has_schema:
         return declared_columns
     elif decoding.proto is not None:
         inferred_columns = reader.prefix_columns([b""], pa.nulls(1, pa.string()))
@@ -208,7 +208,7 @@ def _resolve_columns(frame: DataFrame, call: _Call, declared_columns: pa.Schema,
             prefixes = non_null_rows.select(functions.substring("value", 1, 5), topic)
         rows = sorted(prefixes.distinct().limit(10_000).collect(), key=lambda row: (row[0], row[1] or ""))
         topics = pa.array([row[1] for row in rows], pa.string())
-        inferred_columns = reader.prefix_columns([bytes(row[0]) for row in rows], topics, declared_columns)
+        inferred_columns = reader.prefix_columns([bytes(row[0]) for row in rows], topics)
     else:
         task_schemas = (
             frame.select("value").mapInArrow(functools.partial(_infer_schema, call, rules), "schema binary").collect()

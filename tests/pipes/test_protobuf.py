@@ -230,7 +230,7 @@ def test_fixed_columns_follow_a_rename_in_the_subject(registry, name):
     assert decode(values, schema, decoder=task).rows == [{name: 7}] * 2
 
 
-def test_stream_warns_without_a_subject_and_with_one_follows_a_rename_in_any_type(registry):
+def test_stream_needs_a_subject_and_then_follows_a_rename_in_any_type(registry):
     text = PROTO3 + "message Empty {} message Order { int32 %s = 1; }"
     values = [serialized(registry.url, Compiled(text % name)["Order"](**{name: 7})) for name in "abc"]
     settings, schema = Decoding(format="protobuf", registry=registry.url), pa.schema({"b": pa.int32()})
@@ -243,7 +243,7 @@ def test_stream_warns_without_a_subject_and_with_one_follows_a_rename_in_any_typ
 
     with pytest.warns(UserWarning, match="Order"):
         assert read("orders-value") == {"b": [7, 7, 7]}
-    with pytest.warns(UserWarning, match="subject"):
+    with pytest.raises(jjq.InvalidArgument, match="subject"):
         read(None)
 
 

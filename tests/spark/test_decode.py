@@ -106,11 +106,10 @@ def test_bare_protobuf_with_an_unknown_field_does_not_fit(spark):
     [
         ({}, "id"),
         ({"subject": "orders-value"}, "id"),
-        ({"schema": "number int"}, "number"),
         ({"schema": "number int", "subject": "orders-value"}, "number"),
     ],
 )
-@pytest.mark.filterwarnings("ignore:without subject:UserWarning", "ignore:Order:UserWarning")
+@pytest.mark.filterwarnings("ignore:Order:UserWarning")
 def test_protobuf_with_ids_in_headers_and_a_renamed_field(spark, options, name):
     with serving() as registry:
         rows = []

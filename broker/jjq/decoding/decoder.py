@@ -215,9 +215,9 @@ class Decoder:
                 prefixes.append(b"")
         return pa.array(prefixes, pa.binary())
 
-    def prefix_columns(self, prefixes: Sequence[bytes], topics: pa.Array, schema: pa.Schema = NO_COLUMNS) -> pa.Schema:
+    def prefix_columns(self, prefixes: Sequence[bytes], topics: pa.Array) -> pa.Schema:
         """The columns of the values that start with these bytes, ignoring those that name no usable schema."""
-        return self._columns_of(list(zip(prefixes, _subjects_of(topics, "value"), strict=True)), schema)
+        return self._columns_of(list(zip(prefixes, _subjects_of(topics, "value"), strict=True)), NO_COLUMNS)
 
     def _columns_of(self, prefixes: Sequence[tuple[bytes, str | None]], schema: pa.Schema) -> pa.Schema:
         """Returns the columns of the registered schemas that some (value prefix, subject) pairs identify.

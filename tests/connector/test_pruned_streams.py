@@ -34,7 +34,7 @@ def test_each_column_and_field_has_the_values_of_a_whole_read(store, options):
     topic = store.create_topic("t", schema={"id": int, "n": int, "s": STRUCT}, key="id")
     topic.push_many([{"id": n % 3, "n": n, "s": {"x": n, "y": "ab"[n % 2]} if n % 4 else None} for n in range(7)])
     topic.delete({"id": 1})
-    stream = adapter_stream(store, startingOffsets="earliest", **options)
+    stream = adapter_stream(store, startingOffsets="earliest", **{"latestByKey": False} | options)
     whole = read(stream)
     for field in stream.rows.schema:
         assert read(stream, StructType([field])) == [{field.name: row[field.name]} for row in whole]

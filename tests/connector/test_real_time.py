@@ -266,7 +266,7 @@ def test_sink_follows_a_replaced_table_but_creates_none(store):
 def test_round_trips_do_not_grow_with_the_partitions(shared):
     store = shared.open()
     store.create_topic("t", schema={"id": int}, key="id", partitions=100)
-    again, query = write(store, {"id": range(2000)}), Query(store)
+    again, query = write(store, {"id": range(2000)}), Query(store, latestByKey=False)
     again()  # the second append has a one-time cost
     query.begin()
     query.take(4000)

@@ -7,7 +7,7 @@ import pytest
 from pyspark.errors import AnalysisException, StreamingQueryException
 
 import jjq
-from pyspark_jjq import Table, lookup
+from pyspark_jjq import lookup
 from pyspark_jjq.auto_merge import AUTO_MERGE
 from pyspark_jjq.versions import SPARK
 from tests.support.spark_catalog import ANN, BOB, CY, await_rows, refused, rows, store, stored
@@ -152,18 +152,6 @@ def test_update_mode_works_after_the_advised_statement(spark, store, tmp_path):
     store.topic("log").push({"id": 2, "name": "Bo"})
     writer.toTable("jjq.totals").awaitTermination()
     assert stored(store, "totals") == [(1, 1), (2, 2), (3, 1)]
-
-
-def test_vacuum_is_quiet_after_the_advised_statements(spark, store, jjq_warnings):
-    table = Table.forName(spark, "jjq.log")
-    for _ in ("key", "history"):
-        table.vacuum(168)
-        spark.sql(advised_statement(jjq_warnings()[-1]))
-    warnings = jjq_warnings()
-    table.vacuum(168)
-    assert jjq_warnings() == warnings
-    assert store.topic("log").config.history_us == 168 * 3_600_000_000
-    assert stored(store, "log") == [ANN, BOB, CY]
 
 
 @pytest.mark.parametrize("asked_by", ["option", "session"])

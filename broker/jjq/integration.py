@@ -13,7 +13,7 @@ from jjq.access.by_name import across_replacements
 from jjq.access.erased_times import erased_times
 from jjq.access.objects import HEADER as OBJECT_HEADER
 from jjq.access.offset_translation import check_end_offsets, check_range, resume_at, translate
-from jjq.access.read_point import last_emptied, last_redacted, table_redacted_at
+from jjq.access.read_point import last_emptied, last_redacted
 from jjq.access.row_keys import encode_columns as encode_key_columns
 from jjq.access.row_keys import record_keys
 from jjq.access.topic_state import TopicState
@@ -341,7 +341,6 @@ __all__ = [
     "stream_starts",
     "table_in_sql",
     "table_names",
-    "table_redacted_at",
     "tail",
     "to_us",
     "topic_key_statement",

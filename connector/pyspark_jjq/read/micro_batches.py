@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
@@ -19,7 +18,6 @@ from jjq.integration import (
     last_redacted,
     plan_first_batch,
     retry_for_new_bases,
-    table_redacted_at,
 )
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read import layouts, ranges, scans, table_tasks
@@ -35,8 +33,6 @@ from pyspark_jjq.read.rows import RowFormat
 from pyspark_jjq.read.stream_losses import StreamLosses, current_name
 from pyspark_jjq.read.stream_tasks import PlannedRead
 from pyspark_jjq.stores import TopicView, fetch_views_by_name, open_store, pinned_topic, release_readers, view_of
-
-_log = logging.getLogger("jjq.spark")
 
 PositionRanges = Mapping[int, tuple[StreamPosition, StreamPosition]]  # the start and end in each partition
 
@@ -55,7 +51,6 @@ class MicroBatchPlanner:
         self.new_columns = NewColumns(options, rows, topics)
         self._replay: BacklogReplay | None = None
         self._removals = RemovalWatch()
-        self._warned_ids: set[str] = set()  # of replaced topics
         self._checked_from: dict[
             str, Mapping[int, StreamPosition]
         ] = {}  # by topic ID; a micro-batch may be planned twice
@@ -167,10 +162,8 @@ class MicroBatchPlanner:
             if view is not None and view.id != topic_end.id and self.options.skip_change_commits:
                 with contextlib.suppress(TopicDeleted):
                     replaced_topic = pinned_topic(self.options.path, topic_end.id)
-                    current_id = view.id
                     view = view_of(replaced_topic, replaced_topic.offsets())
                     views[name] = view
-                    self._warn_if_redacted(replaced_topic, current_id)
             if view is None:
                 self.policy.report_deleted(name)
                 continue
@@ -194,18 +187,6 @@ class MicroBatchPlanner:
                 start_positions = {**start_positions, **end.since[name].partitions}
             yield view, self._partition_ranges(name, view, start_positions, topic_end.partitions)
         release_readers(views.values())
-
-    def _warn_if_redacted(self, replaced_topic: Topic, current_id: str) -> None:
-        """Warn, once for each topic, that the stream reads values that a redaction has left in a replaced topic."""
-        if replaced_topic.id in self._warned_ids:
-            return
-        if table_redacted_at(replaced_topic.row) < table_redacted_at(pinned_topic(self.options.path, current_id).row):
-            self._warned_ids.add(replaced_topic.id)
-            _log.warning(
-                "topic %r has been redacted, but skipChangeCommits is still reading a topic that it replaced, which has "
-                "the old values; redact this query's target too, once the query has caught up",
-                replaced_topic.name,
-            )
 
     def _partition_ranges(
         self,

@@ -19,8 +19,12 @@ class message_first(ContextDecorator):  # noqa: N801 - used like a function
         return None
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: TracebackType | None) -> None:
-        if error is not None and _reword(error) and any(name.startswith(_WORKER_PREFIX) for name in os.environ):
+        if error is not None and _reword(error) and is_spark_worker():
             os.environ["SPARK_HIDE_TRACEBACK"] = "1"  # the worker exits after it has reported the error
+
+
+def is_spark_worker() -> bool:
+    return any(name.startswith(_WORKER_PREFIX) for name in os.environ)
 
 
 def describe_error(error: BaseException) -> str:

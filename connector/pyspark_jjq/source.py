@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from pyspark.sql.datasource import DataSource
 
-from pyspark_jjq.errors import OLD_JAR, message_first
+from pyspark_jjq.errors import OLD_JAR, is_spark_worker, message_first
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -77,6 +77,17 @@ class DefaultSource(DataSource):
 
     @message_first()
     def streamReader(self, schema: StructType) -> DataSourceStreamReader:
+        from jjq import JjqError
+        from pyspark_jjq.read.refused_stream import RefusedStream
+
+        try:
+            return self._open_stream(schema)
+        except JjqError as error:
+            if not is_spark_worker():
+                raise
+            return RefusedStream(error)
+
+    def _open_stream(self, schema: StructType) -> DataSourceStreamReader:
         from pyspark_jjq import versions
         from pyspark_jjq.read.legacy_stream import LegacyStreamReader
 

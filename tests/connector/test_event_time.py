@@ -48,6 +48,7 @@ def load(store, times, name="t", *, first=0, sealed=0.8, file_rows=250):
 
 def ordered(store, create=stream, **options):
     usual = {"startingOffsets": "earliest", "eventTimeOrder": "at", "maxOffsetsPerTrigger": LIMIT, "columns": "id"}
+    usual["latestByKey"] = False
     return create(store, **{name: value for name, value in (usual | options).items() if value is not None})
 
 

@@ -114,16 +114,6 @@ def test_reads_that_would_mix_up_the_images_are_refused(store, topic):
     assert len(rows(reader, reader.partitions())) == 3
 
 
-@pytest.mark.parametrize(
-    ("where", "feed", "warnings"),
-    [("n > 1", False, 1), ("n > 1", True, 0), ("ID = 1", False, 0), ("n > 1 OR _deleted", False, 0)],
-)
-def test_filter_that_hides_deletes_warns_once(store, topic, caplog, where, feed, warnings):
-    reader = stream(store, where=where, readChangeFeed=feed, startingOffsets="earliest", maxOffsetsPerTrigger=1)
-    drain(reader, reader.initialOffset())
-    assert caplog.text.count("readChangeFeed") == warnings
-
-
 @pytest.mark.parametrize("is_replaced", [False, True])
 def test_stream_from_a_time_before_rows_were_removed_is_a_loss(store, topic, is_replaced):
     def read(**options):

@@ -22,6 +22,7 @@ from tests.support.adapter_requests import Frame, at_least, reused, rows_of
         {"subscribe": "b,a", "where": "m < 5"},
         {"assign": '{"a": [1]}', "startingOffsets": '{"a": {"1": 2}}'},
         {"topic": "k"},
+        {"topic": "k", "latestByKey": False},
         {"topic": "k", "latestByKey": True},
         {"topic": "k", "readChangeFeed": True},
     ],
@@ -52,7 +53,7 @@ def test_pruned_queries_equal_the_plain_read_at_the_first_use(store, options):
 
 def test_a_live_read_sees_new_records_and_topics(store):
     store.create_topic("t1", schema={"n": int, "m": int}, key="m").push({"n": 1, "m": 1})
-    frame = Frame(store, subscribePattern="t.", liveRead=True)
+    frame = Frame(store, subscribePattern="t.", liveRead=True, latestByKey=False)
     reader = frame.ask("scan", columns=["n"], filters=at_least(1)).attachment
     store.create_topic("t2", schema={"n": int, "m": int}).push_many([{"n": 0}, {"n": 2}])
     assert (rows_of(reader), frame.ask("size").reply["bytes"]) == ([{"n": 1}, {"n": 2}], None)
@@ -173,7 +174,7 @@ def test_a_planned_feed_reports_changes_that_a_base_has_replaced(store, caplog, 
     assert reused(store, adapter, readChangeFeed=True)() == lenient()
 
 
-@pytest.mark.parametrize("options", [{}, {"latestByKey": True}, {"readChangeFeed": True}])
+@pytest.mark.parametrize("options", [{"latestByKey": False}, {}, {"readChangeFeed": True}])
 def test_the_topic_column_keeps_the_name_of_the_first_use(store, options):
     Model(store, "keyed", 0).run("write move_base write")
     options = options | {"metadata": "_topic", "where": "_topic = 't'"}

@@ -63,7 +63,7 @@ def test_a_large_partition_is_one_task_and_small_ones_share_a_task(store, monkey
     push(users(store, partitions=3), "a", range(300))
     assert len(batch(store, latestByKey=True).partitions()) == 1
     monkeypatch.setattr(planning, "TASK_BYTES_MAX", 100)
-    assert len(batch(store).partitions()) > 3
+    assert len(batch(store, latestByKey=False).partitions()) > 3
     planned = batch(store, latestByKey=True).partitions()
     assert [{piece.partition for piece in task.value} for task in planned] == [{0}, {1}, {2}]
 
@@ -247,14 +247,14 @@ def test_a_stream_of_undeclared_keys_keeps_tombstones_and_stops_at_a_moved_key(s
         advance(reader, end)
 
 
-def test_plain_reads_always_show_deletes(store):
+def test_reads_of_the_log_always_show_deletes(store):
     topic = users(store)
     push(topic, "a", [1])
     topic.delete(1)
     expected = [{"name": "a", "_deleted": False}, {"name": None, "_deleted": True}]
-    reader = batch(store, columns="name")
+    reader = batch(store, columns="name", latestByKey=False)
     assert rows(reader, reader.partitions()) == expected
-    reader = stream(store, columns="name", startingOffsets="earliest")
+    reader = stream(store, columns="name", startingOffsets="earliest", latestByKey=False)
     assert drain(reader, reader.initialOffset())[1] == [expected]
     assert source(store, metadata="_offset").schema().names == ["id", "name", "_deleted", "_offset"]
 
@@ -264,7 +264,8 @@ def test_a_schema_may_omit_deleted_only_if_the_read_handles_deletes(store):
     topic = users(store)
     push(topic, "a", [1, 2])
     topic.delete(1)
-    for create in (source(store).reader, source(store).streamReader):
+    log = source(store, latestByKey=False)
+    for create in (log.reader, log.streamReader):
         with pytest.raises(jjq.InvalidArgument):
             create(WITHOUT_DELETED)
     for options, ids in (({"where": "NOT _deleted"}, [1, 2]), ({"latestByKey": True}, [2])):
@@ -310,5 +311,5 @@ def test_an_ending_broker_time_is_awaited_and_selects_whole_commits(store):
         assert names(store, endingTimestamp=moment) == [(1, "old"), (2, "old")]
         store.commit(files)
     assert names(store, endingTimestamp=moment) == [(1, "old"), (2, "old")]
-    reader = stream(store, startingTimestamp=moment, startingOffsetsByTimestampStrategy="latest")
+    reader = stream(store, latestByKey=False, startingTimestamp=moment, startingOffsetsByTimestampStrategy="latest")
     assert [row["name"] for row in advance(reader, reader.initialOffset())[1]] == ["new", "new"]

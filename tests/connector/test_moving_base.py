@@ -29,7 +29,7 @@ def topic(store, monkeypatch):
 def first_batch(store, before_move, **options):
     """The rows of all tasks, if the base moves after some Arrow batches."""
     options |= {"metadata": "_partition,_offset"} if store.topic("t").schema else {}
-    reader = stream(store, startingOffsets="earliest", **options)
+    reader = stream(store, startingOffsets="earliest", **{"latestByKey": False} | options)
     start = reader.initialOffset()
     tasks = pickle.loads(
         pickle.dumps(reader.partitions(start, reader.latestOffset(start, reader.getDefaultReadLimit())))

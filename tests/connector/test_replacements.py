@@ -234,7 +234,7 @@ def test_version_is_not_read_without_the_rows_in_its_base(store):
     topic.push({"id": 1})
     pass_history(store)
     store.overwrite_topic("t", [{"id": 2}], "id = 2")
-    for read in (lambda: topic.read(version=2), readers.batch(store, versionAsOf=2).partitions):
+    for read in (lambda: topic.read(version=2), readers.batch(store, versionAsOf=2, latestByKey=False).partitions):
         with pytest.raises(jjq.DataLoss):
             read()
     reader = readers.batch(store, versionAsOf=2, latestByKey=True)

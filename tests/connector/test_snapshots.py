@@ -136,7 +136,7 @@ def test_a_stream_from_the_beginning_gets_the_base_first_whatever_its_limit(stor
     topic = with_base(store, partitions=2)
     base = topic.table(metadata=METADATA, columns=topic.schema.names).to_pylist()
     change(topic, 10, seed=1)
-    reader = stream(store, startingOffsets="earliest", metadata=",".join(METADATA), maxOffsetsPerTrigger=3)
+    reader = stream(store, latestByKey=False, metadata=",".join(METADATA), maxOffsetsPerTrigger=3)
     batches = drain(reader, reader.initialOffset())[1]
     assert batches[0] == sorted(batches[0], key=position)  # in each partition, the base comes first
     assert [row for row in batches[0] if row in base] == base
@@ -146,7 +146,7 @@ def test_a_stream_from_the_beginning_gets_the_base_first_whatever_its_limit(stor
 
 def test_a_stream_that_would_miss_a_delete_stops(store):
     topic = with_base(store)
-    reader = stream(store, startingOffsets="earliest")
+    reader = stream(store, startingOffsets="earliest", latestByKey=False)
     end, found = advance(reader, reader.initialOffset())
     pass_history(store)
     assert (len(found), advance(reader, end)) == (len(topic.table()), (end, []))
@@ -154,7 +154,7 @@ def test_a_stream_that_would_miss_a_delete_stops(store):
     pass_history(store)
     with pytest.raises(jjq.DataLoss):
         advance(reader, end)
-    early = stream(store, startingTimestamp="-1 hour", startingOffsetsByTimestampStrategy="latest")
+    early = stream(store, latestByKey=False, startingTimestamp="-1 hour", startingOffsetsByTimestampStrategy="latest")
     with pytest.raises(jjq.DataLoss):
         advance(early, early.initialOffset())
     with pytest.raises(jjq.DataLoss):
@@ -163,7 +163,7 @@ def test_a_stream_that_would_miss_a_delete_stops(store):
 
 def test_a_first_micro_batch_survives_a_move_of_the_base_unless_an_option_splits_it(store, monkeypatch):
     def planned(**options):
-        reader = stream(store, startingOffsets="earliest", **options)
+        reader = stream(store, startingOffsets="earliest", latestByKey=False, **options)
         start = reader.initialOffset()
         return reader, reader.partitions(start, reader.latestOffset(start, reader.getDefaultReadLimit()))
 

@@ -88,12 +88,14 @@ def contents(reader, tasks):
 
 
 def loaded(store, **options):
-    reader = batch(store, **options)
+    reader = batch(store, **{"latestByKey": False} | options)
     return contents(reader, reader.partitions())
 
 
 def changes(store, **options):
-    return stream(store, **options, **({"includeDeletes": True} if "latestByKey" in options else {}))
+    return stream(
+        store, **options, **({"includeDeletes": True} if "latestByKey" in options else {"latestByKey": False})
+    )
 
 
 def next_batch(reader, start, limit=ALL):
@@ -153,7 +155,7 @@ def test_a_new_base_moves_no_row(store, monkeypatch, options, size):
     pass_history(store)
     assert all(at.start == at.end for at in store.topic("t").offsets())
     assert repeated(store, start, end, **options) == expected
-    if options:  # a plain batch read leaves the base out
+    if options:  # a batch read of the log leaves the base out
         assert loaded(store, **options) == first_load
 
 

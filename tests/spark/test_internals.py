@@ -49,6 +49,7 @@ USES = [
     Use("RunningQuery.isActive", QUERY, "isActive"),
     Use("RunningQuery.isAvailableNow", QUERY, "trigger"),
     Use("RunningQuery.isAvailableNow", "execution.streaming.AvailableNowTrigger$"),
+    Use("RunningQuery.isPlanningMicroBatch", QUERY, "lastExecution"),
     Use("RunningQuery.isRealTime", "execution.streaming.RealTimeTrigger", since=(4, 2)),
     Use("RunningQuery.jobName", QUERY, "name"),
     Use("RunningQuery.optimizedBatch", QUERY, "lastExecution"),

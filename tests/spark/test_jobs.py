@@ -243,6 +243,21 @@ def test_a_running_route_sees_changes_of_its_dimension_topic(
     assert read(store, "all")["value"].to_pylist() == [b'{"item":"a","price":10}', b'{"item":"a","price":11}']
 
 
+def test_keyed_source_needs_changes_and_a_route_can_take_its_deletes(
+    spark: SparkSession, store: jjq.Store, tmp_path: Path
+) -> None:
+    users = store.create_topic("users", schema={"id": int, "age": int}, key="id")
+    users.push_many([{"id": 1, "age": 30}, {"id": 2, "age": 10}])
+    users.delete(1)
+    words = ["--store", str(store.path), "--topic", "users", "--checkpoint", str(tmp_path / "c")]
+    assert "--changes" in refused(sessionize.main, [*words, "--time", "at", "--key", "id", "--output", "out"], spark)
+    words += ["--to", "adults=_deleted OR age > 17"]
+    assert "--changes" in refused(route.main, words, spark)
+    route.main([*words, "--changes"], spark)
+    changes = [b'{"id":1,"age":30,"_deleted":false}', b'{"id":1,"_deleted":true}']
+    assert read(store, "adults")["value"].to_pylist() == changes
+
+
 def test_route_rejects_bad_flags(
     spark: SparkSession, store: jjq.Store, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:

@@ -4,6 +4,7 @@ import pyarrow as pa
 import pytest
 from pyspark.errors import StreamingQueryException
 
+from pyspark_jjq.versions import SPARK
 from tests.support.spark_format import finish, read, session_of, stored, stream
 
 pytestmark = pytest.mark.spark
@@ -45,9 +46,8 @@ def test_batch_read_and_its_count_give_the_current_rows(spark, store, customers,
     session = session_of(spark, adapter)
     table = read(session, store)
     assert table.count() == 1
-    customers.push({"id": 2, "name": "Bob"})
     assert rows(table) == [(1, "Ann")]
-    assert read(session, store, startingOffsets="earliest").count() == 5
+    assert read(session, store, startingOffsets="earliest").count() == 4
 
 
 def test_count_of_a_log_reads_no_rows(spark, store, customers):
@@ -81,7 +81,9 @@ def test_each_micro_batch_joins_the_current_rows_and_the_frame_keeps_its_own(spa
     assert set(stored(store)) == {(1, "Ann", "Ann"), (1, None, "Ann"), (2, "Bob", None)}
 
 
-def test_foreach_batch_keeps_the_first_use_and_its_overwrite_is_checked(spark, store, customers, orders, tmp_path):
+def test_foreach_batch_keeps_the_first_use_and_its_overwrite_loses_no_later_row(
+    spark, store, customers, orders, tmp_path
+):
     def change_topics():
         customers.push({"id": 2, "name": "Bob"})
         orders.push({"id": 2})
@@ -95,13 +97,13 @@ def test_foreach_batch_keeps_the_first_use_and_its_overwrite_is_checked(spark, s
     session = session_of(spark, True)
     table = read(session, store)
     writer = stream(session, store, topic="orders").join(table, "id").writeStream.foreachBatch(write)
-    with pytest.raises(StreamingQueryException, match="CommitConflict"):
-        run_two_batches(writer, tmp_path / "checkpoint", change_topics)
+    run_two_batches(writer, tmp_path / "checkpoint", change_topics)
     assert seen == [([(1, "Ann")], [(1, "Ann")], 1), ([(2, "Bob")], [(1, "Ann")], 1)]
     assert rows(table.select("name")) == [("Ann",)]
     assert sorted(stored(store, "t", latest_by_key=True)) == [(1, "Ann"), (2, "Bob")]
 
 
+@pytest.mark.skipif(SPARK < (4, 1), reason="Spark 4.0 plans a Python source again in each micro-batch")
 def test_join_without_the_adapter_stops_at_a_changed_table_until_it_is_live(spark, store, customers, orders, tmp_path):
     def change_topics():
         customers.push({"id": 2, "name": "Bob"})

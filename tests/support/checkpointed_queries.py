@@ -26,7 +26,7 @@ class Query:
         reader_class = LegacyStreamReader if is_legacy else AdapterStream
         self._readers = []
         for options in sources:
-            data_source = source(store, **options)
+            data_source = source(store, **{"latestByKey": False} | options)
             self._schema = data_source.schema()
             self._readers.append(reader_class(*data_source.stream_arguments(self._schema)))
         if not (checkpoint / "metadata").exists():

@@ -194,7 +194,7 @@ class Twin:
         return _values(readers.rows(reader, reader.partitions()))
 
     def _stream(self):
-        reader = readers.stream(self._store, startingOffsets="earliest")
+        reader = readers.stream(self._store, startingOffsets="earliest", latestByKey=False)
         try:
             _, rows = readers.advance(reader, reader.initialOffset())
         finally:

@@ -31,10 +31,24 @@ def test_an_exported_history_loads_with_its_deletes(cli):
     with cli.open() as store:
         source = store.create_topic("source", schema={"id": int, "name": str}, key="id")
         source.push_many([{"id": 1, "name": "a"}, {"id": 2, "name": "b"}, {"id": 1, "_deleted": True}])
-    assert "--latest-by-key" in cli.run("export", "source", "history.parquet", said=True).stderr
+    cli.run("export", "source", "history.parquet", "--changes")
     cli.run("topic", "create", "users", "--schema-from", "history.parquet", "--key", "id")
     cli.run("push", "users", "history.parquet")
     assert table(cli) == [{"id": 2, "name": "b"}]
+
+
+@pytest.mark.core
+@pytest.mark.embedded
+def test_export_must_choose_rows_or_changes(cli):
+    with cli.open() as store:
+        users = store.create_topic("users", schema={"id": int}, key="id")
+        users.push_many([{"id": 1}, {"id": 2}, {"id": 1, "_deleted": True}])
+    cli.error("export", "users", "users.csv", code=2)
+    cli.error("export", "users", "users.csv", "--changes", "--latest-by-key", code=2)
+    assert not (cli.directory / "users.csv").exists()
+    assert table(cli) == [{"id": 2}]
+    for choice in (["--changes"], ["--start", "earliest"], ["--metadata", "offset"]):
+        assert [row["_deleted"] for row in cli.lines("export", "users", *choice)] == [False, False, True]
 
 
 @pytest.mark.embedded

@@ -131,12 +131,14 @@ def test_expired_earlier_values_are_a_loss(store):
 def test_emptied_topic_starts_a_new_feed(store, caplog):
     topic, time = create(store, (1, 10)), moment()
     topic.empty()
+    point = jjq.ReadPoint.of(topic)
     topic.push({"id": 1, "n": 11})
     assert (feed(topic), len(caplog.records)) == ([(1, 11, "insert")], 0)
-    assert (feed(topic, 1), len(caplog.records)) == ([(1, 11, "insert")], 1)
-    for start in (0, time):
+    for start in (0, 1, time):
         with pytest.raises(jjq.DataLoss):
             topic.change_feed(start)
+    assert feed(topic, 1, on_data_loss="skip") == [(1, 11, "insert")]
+    assert feed(topic, point) == [(1, 11, "insert")]
 
 
 @pytest.mark.embedded

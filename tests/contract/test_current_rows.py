@@ -130,8 +130,34 @@ def test_compacted_topic_without_a_declared_key_gives_its_records(store):
     assert topic.count(latest_by_key=True) == 1
 
 
-def test_pushed_topic_is_copied_with_its_deletes(store, orders):
+def test_compacted_topic_gives_the_rows_of_its_base(store, caplog):
+    topic = store.create_topic("t", schema={"cents": int}, cleanup_policy="compact", history="1 day", partitions=2)
+    topic.push_many([{"cents": cents} for cents in (1, 2, 3, 4)], keys=["a", "b", "c", "a"])
+    pass_history(store)
+    topic.push_many([{"cents": 5}, {"cents": 6}], keys=["b", "d"])
+    assert sorted(cents_of(topic)) == [2, 3, 4, 5, 6]
+    assert sorted(cents_of(topic, where="cents IN (1, 3, 6)")) == [3, 6]
+    assert sorted(cents_of(topic, version=topic.versions(1)[0].version)) == [2, 3, 4, 5, 6]
+    assert not caplog.records
+
+
+def test_pushed_topic_is_copied_with_its_base(store, orders):
+    orders.push({"id": 3, "cents": 300})
+    pass_history(store, "orders")
+    orders.delete(3)
+    copy = store.create_topic("copy", schema={"id": int, "cents": int}, key="id", sync="none")
+    copy.push_table(orders)
+    assert rows_of(copy) == ROWS
+
+
+@pytest.mark.parametrize("is_staged", [False, True])
+def test_pushed_topic_is_copied_with_its_deletes(store, orders, is_staged):
     copy = store.create_topic("copy", schema={"id": int, "cents": int}, key="id", sync="none")
     copy.push({"id": 2, "cents": 200})
-    copy.push_table(orders)
+    if is_staged:
+        with store.stage() as stage:
+            stage.write(copy, orders)
+            store.commit(stage.finish())
+    else:
+        copy.push_table(orders)
     assert rows_of(copy) == ROWS

@@ -135,6 +135,8 @@ def test_saved_end_offsets_are_refused_after_a_revert(store):
     for read_rows in (reverted.table, reverted.read, reverted.change_feed):
         with pytest.raises(jjq.OffsetOutOfRange):
             read_rows(end=saved_ends)
+        with pytest.raises(jjq.OffsetOutOfRange):
+            read_rows(end=saved_ends, partitions=[max(saved_ends, key=saved_ends.get)])
     new_ends = reverted.resolve("latest")
     reverted.push_many(rows(*range(10)))
     assert reverted.table(end=new_ends)["n"].to_pylist() == [1]

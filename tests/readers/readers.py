@@ -125,6 +125,19 @@ def counted_head(read, remote=False):
     return pairs(rows)
 
 
+@reader("python_rows", Model.table, KEYED, filters=True)
+@reader("flight_rows", Model.table, KEYED, remote=True)
+@reader("python_records", Model.base_and_records, ("plain", "compacted"), filters=True)
+@reader("flight_records", Model.base_and_records, ("plain", "compacted"), remote=True, filters=True)
+def default_rows(read, remote=False, **options):
+    topic = (read.flight if remote else read.store).topic("t")
+    count = topic.count(**options)
+    rows = topic.head(count + 1, **options)
+    assert len(rows) == count
+    read.meanwhile()
+    return pairs(rows)
+
+
 @reader("python_where_log", Model.records)
 @reader("python_where_past", Model.past_table, TABLES, latest_by_key=True, past=True)
 @reader("flight_where", Model.table, TABLES, remote=True, latest_by_key=True)
@@ -145,7 +158,7 @@ def change_feed(read, remote=False, **options):
 
 @reader("polars", Model.table, KEYED, filters=True)
 def polars_frame(read, where="true"):
-    frame = read.store.topic("t").scan_polars(latest_by_key=True).filter(pl.sql_expr(where))
+    frame = read.store.topic("t").scan_polars().filter(pl.sql_expr(where))
     read.meanwhile()
     return pairs(frame.collect().to_dicts())
 
@@ -199,9 +212,15 @@ def run_export(read, *flags):
 
 @reader("export_log", Model.records)
 def export_log(read):
-    found, warning = run_export(read)
-    expected = bool(read.model.in_base) + bool(read.store.topic("t").key)
-    assert len(warning.splitlines()) == expected, "an export warns if it leaves out a base, and if it has changes"
+    found, warning = run_export(read, "--start", "earliest")
+    assert len(warning.splitlines()) == bool(read.model.in_base), "an export warns if it leaves out a base"
+    return found
+
+
+@reader("export_changes", Model.base_and_records, filters=True)
+def export_changes(read, where=None):
+    found, warning = run_export(read, "--changes", *(["--where", where] if where else []))
+    assert not warning
     return found
 
 
@@ -273,7 +292,9 @@ def run_tasks(read, source, tasks):
     return pairs(spark.rows(source, tasks))
 
 
-@reader("spark_log", Model.records, filters=True)
+@reader("spark_log", Model.records, latestByKey=False, filters=True)
+@reader("spark_default", Model.table, KEYED)
+@reader("spark_default_past", Model.past_table, KEYED, past=True)
 @reader("spark_table", Model.table, TABLES, latestByKey=True)
 @reader("spark_split", Model.table, TABLES, latestByKey=True, minPartitions=5, filters=True)
 @reader("spark_live", Model.table, TABLES, latestByKey=True, liveRead=True)
@@ -299,7 +320,7 @@ def spark_deletes(read):
     return live(found)
 
 
-@reader("stream", Model.base_and_records)
+@reader("stream", Model.base_and_records, latestByKey=False)
 @reader("stream_feed", Model.feed, readChangeFeed=True, filters=True)
 def spark_stream(read, **options):
     source = spark.stream(read.store, startingOffsets="earliest", **options)
@@ -344,7 +365,9 @@ def catalog(read, namespace=(), past=False, **options):
     return found
 
 
-@reader("adapter_log", Model.records, filters=True)
+@reader("adapter_log", Model.records, latestByKey=False, filters=True)
+@reader("adapter_default", Model.table, KEYED)
+@reader("adapter_default_past", Model.past_table, KEYED, past=True)
 @reader("adapter_table", Model.table, TABLES, latestByKey=True)
 @reader("adapter_live", Model.table, TABLES, latestByKey=True, liveRead=True)
 @reader("adapter_past", Model.past_table, TABLES, latestByKey=True, past=True)
@@ -355,7 +378,7 @@ def format_with_adapter(read, past=False, **options):
     given = spark.location_option(read.store) | {"topic": "t"} | ending | {k: str(v) for k, v in options.items()}
     request = {"options": given, "format": {"schema": DefaultSource(given).schema().json(), "inferred": True}}
     request["moment"] = catalog_request(read, "size", moment={}, **request)[0]["moment"]
-    counted = not options and catalog_request(read, "count", **request)[0]
+    counted = options in ({}, {"latestByKey": False}) and catalog_request(read, "count", **request)[0]
     _, scan = catalog_request(read, "scan", cores=1, **request)
     found = run_tasks(read, scan, scan.partitions())
     assert not counted or counted["count"] == len(found)

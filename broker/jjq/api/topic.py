@@ -66,7 +66,7 @@ from jjq.scans.backdated import OffsetInterval, offset_ranges_by_time, plan_offs
 from jjq.scans.change_feed import open_feed
 from jjq.scans.listing import list_versions, warn_of_newer_records
 from jjq.scans.lookups import ordered_rows
-from jjq.scans.planning import plan, warn_of_omitted_base
+from jjq.scans.planning import omitted_base_rows, plan, warn_of_omitted_base
 from jjq.scans.reading import open_scan, resolve_and_check
 from jjq.scans.scan import Scan, check_selection
 from jjq.scans.shared_lookups import Lookup
@@ -193,26 +193,28 @@ class Topic(HidesInternals, TableSource, PushTarget):
                 return make_position((destination, offset, timestamp_us))
         if partition is not None:
             self.check_partition(partition, for_write=True)
-        pairs = shared_pushes.header_lists(self._log, headers, delay)
+        pairs = shared_pushes.header_lists(self, headers, delay)
         request = append.single_request(self, value, key_bytes, pairs, timestamp)
         return shared_pushes.append_single(self, request, partition)
 
-    def delete(self, key: Any, *, headers: Headers = None, timestamp: Timestamp = None) -> Position:
+    def delete(
+        self, key: Any, *, headers: Headers = None, timestamp: Timestamp = None, partition: int | None = None
+    ) -> Position:
         """Appends a record that removes a key from latest-by-key reads. Earlier records of the key remain.
 
         In a keyed topic, `key` is a row with at least the key columns, or the key's value (a tuple for several
         columns), and the record has `_deleted` set. With `sequence_by`, it must be a row that has that column too.
-        Without a schema, `key` is a record key and the value is null.
+        Without a schema, `key` is a record key and the value is null. `partition` is as in `push`.
         """
         value, record_key = self.deletion(key)
-        return self.push(value, key=record_key, headers=headers, timestamp=timestamp)
+        return self.push(value, key=record_key, headers=headers, timestamp=timestamp, partition=partition)
 
-    def delete_many(self, keys: Iterable[Any], *, atomic: bool = False) -> Positions:
+    def delete_many(self, keys: Iterable[Any], *, partition: int | None = None, atomic: bool = False) -> Positions:
         """`delete` for several keys, or for the rows of a table or frame, with the guarantees of `push_many`."""
         pairs = [self.deletion(key) for key in row_keys.list_keys(self, keys, "delete")]
         values = [value for value, _ in pairs]
         record_keys = [key for _, key in pairs]
-        return self.push_many(values, keys=record_keys, atomic=atomic)
+        return self.push_many(values, keys=record_keys, partition=partition, atomic=atomic)
 
     def deletion(self, key: Any) -> tuple[Any, bytes | None]:
         """The value and record key of a delete."""
@@ -332,12 +334,10 @@ class Topic(HidesInternals, TableSource, PushTarget):
         and report a partial failure like `push_many`.
 
         `merge_schema` adds columns and nested fields and widens types as the data requires, in the same transaction.
-        If `data` is a topic, all its records are copied, including deletes.
+        If `data` is a topic, the rows of its base and all later records are copied, including deletes.
         """
-        # Read a source topic here. Its Arrow stream would leave out a keyed topic's deletes, which a copy needs.
         if isinstance(data, Topic):
-            data.refresh()
-            data = data.read().read_all()
+            data = data._records_to_copy()
         return append.push_table(
             self,
             self._log,
@@ -349,6 +349,11 @@ class Topic(HidesInternals, TableSource, PushTarget):
             batch_id=batch_id,
             merge_schema=check_bool(merge_schema, "merge_schema"),
         )
+
+    def _records_to_copy(self) -> pa.Table:
+        """What a push of this topic to another writes. Its Arrow stream would leave out a keyed topic's deletes."""
+        self.refresh()
+        return self._read_for_copy().read_all()
 
     @property
     def reader(self) -> TopicReader:
@@ -469,24 +474,33 @@ class Topic(HidesInternals, TableSource, PushTarget):
         is_whole = has_named_range and (scan.start, scan.end) == ("earliest", "latest")
         return self._on_one_topic(check_and_run, may_switch=is_whole, switch_if_stable=True)
 
+    def _read_for_copy(self, end: ReadPosition = "latest", **options: Unpack[ReadOptions]) -> pa.RecordBatchReader:
+        """Reads the rows of the base, and then the log. A copy needs both the old rows and the later deletes."""
+        scan = replace(self._create_scan("earliest", end, options), with_base=True)
+        return self._run_scan(scan, self._read)
+
     def _read(self, scan: Scan) -> pa.RecordBatchReader:
         """Opens a scan's rows. Warns if they leave out the rows of a base."""
-        if not _is_unfiltered(scan):
-            parts, rows = open_scan(scan)
-            if scan.version is not None:
-                return rows
-            start_offsets = {part.rows.partition: part.rows.start for part in parts}
-        else:
+        if _is_unfiltered(scan):
             start_offsets, rows = self._read_unfiltered(scan)
-        if not scan.current:
-            self._warn_of_omitted_base(scan, start_offsets)
+            if self._check_base(scan, start_offsets):
+                return rows
+            rows.close()
+        parts, rows = open_scan(scan)
+        if not scan.current and not scan.with_base and scan.version is None:
+            self._check_base(scan, {part.rows.partition: part.rows.start for part in parts})
         return rows
 
-    def _warn_of_omitted_base(self, scan: Scan, start_offsets: Mapping[int, int]) -> None:
+    def _check_base(self, scan: Scan, start_offsets: Mapping[int, int]) -> bool:
+        """Returns whether the log from `start_offsets` is all that a scan asks for. Warns of a base that it omits."""
         partitions = scan.partitions or range(self.partitions)
         # A partition that is read from offset 0 has no base.
-        if any(start_offsets.get(partition) != 0 for partition in partitions):
-            warn_of_omitted_base(self.pinned(), scan.start, scan.partitions)
+        if all(start_offsets.get(partition) == 0 for partition in partitions):
+            return True
+        if scan.with_base:
+            return not omitted_base_rows(self.pinned(), scan.start, scan.partitions)
+        warn_of_omitted_base(self.pinned(), scan.start, scan.partitions)
+        return True
 
     def _read_unfiltered(self, scan: Scan) -> tuple[dict[int, int], pa.RecordBatchReader]:
         """Opens all records in a scan's range. Returns each partition's first offset, and the rows."""
@@ -689,8 +703,8 @@ class Topic(HidesInternals, TableSource, PushTarget):
         """The number of rows. It takes the arguments of `read`, but a keyed topic gives its current rows by default.
 
         A keyed topic gives its log if there is a `start`, if the options name `_deleted` or `_offset`, or with
-        `latest_by_key=False`. A plain count of a log comes from the offsets. Any other reads only the columns that
-        select the rows.
+        `latest_by_key=False`. Otherwise a compacted topic gives the rows of its base, and then its records. A plain
+        count of a log comes from the offsets. Any other reads only the columns that select the rows.
         """
         check_keywords("count", options, _READ_KEYWORDS)
         return self._run_on_rows(start, end, options, self._count)
@@ -739,8 +753,7 @@ class Topic(HidesInternals, TableSource, PushTarget):
         if scan.skip or not _is_unfiltered(scan):
             return None
         read_plan = self._plan_read(scan.start, scan.end, scan.columns, scan.metadata, scan.partitions, "error")
-        self._warn_of_omitted_base(scan, read_plan.start_offsets)
-        return read_plan
+        return read_plan if self._check_base(scan, read_plan.start_offsets) else None
 
     def to_pandas(
         self, start: ReadPosition | None = None, end: ReadPosition = "latest", **options: Unpack[ReadOptions]

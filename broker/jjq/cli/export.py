@@ -26,11 +26,14 @@ from jjq.cli.progress import ReportProgress, progress_bar
 from jjq.cli.usage import UsageError
 from jjq.columns import compute as pc
 from jjq.columns.schema import METADATA_TYPES
+from jjq.config import has_bases
 from jjq.loading.csv_syntax import FORMULA_START
 from jjq.loading.sources import FORMAT_BY_SUFFIX, InputFile
+from jjq.scans.default_rows import names_log_column
+from jjq.scans.scan import Scan
 
 FORMATS = ("parquet", "json", "csv")
-_FILE_OPTIONS = ("start", "end", "columns", "where", "latest_by_key", "partition", "raw")
+_FILE_OPTIONS = ("start", "end", "columns", "where", "latest_by_key", "changes", "partition", "raw")
 _CODECS = {".gz": "gzip", ".gzip": "gzip", ".zst": "zstd", ".zstd": "zstd", ".bz2": "bz2"}
 _ROW_GROUP_BYTES = 32 << 20
 _TEXT_ROWS = 10_000  # converted to text at a time
@@ -54,6 +57,7 @@ def _parse_metadata(text: str) -> list[str]:
         "jjq export flights late.parquet --where 'delay BETWEEN 15 AND 60'",
         "jjq export flights --metadata offset,timestamp | jq .",
         "jjq export users users.csv --latest-by-key --end 2026-01-01T00:00:00Z",
+        "jjq export users changes.parquet --changes",
         "jjq export orders s3://lake/orders --format delta --follow",
     ],
 )
@@ -75,6 +79,7 @@ def _parse_metadata(text: str) -> list[str]:
 )
 @option("--where SQL", "Write only the rows that match this predicate.")
 @option("--latest-by-key", "Write the table as of --end: the latest record of each key, without deleted keys.")
+@option("--changes", "Write a keyed topic's records, including replaced rows and deletes.")
 @arguments.partition_filter
 @option("--on-data-loss", "What to do at expired or damaged records.", tuple(ON_DATA_LOSS), default="error")
 @option("--raw", "Write CSV text unchanged, even if a spreadsheet would run it as a formula.")
@@ -92,6 +97,7 @@ def export(
     topic: str,
     file: str | None,
     file_format: str | None,
+    changes: bool,
     partition: int | None,
     raw: bool,
     overwrite: bool,
@@ -104,6 +110,8 @@ def export(
     """Write a range of records as Parquet, JSON Lines or CSV, or update a Delta table.
 
     Partitions are written one after another. Standard output is used if FILE is omitted or is a dash.
+
+    A keyed topic needs --latest-by-key for its current rows, or --changes for its records.
 
     With --format delta, FILE is a folder or a bucket's URL, and each run brings it up to the topic's current rows.
     """
@@ -120,23 +128,33 @@ def export(
         export_delta(cli, topic, file, follow=follow, on_data_loss=selection["on_data_loss"], **options)
         return
     _refuse_options("needs --format delta", "follow", "interval", "partition_by", "grace_hours")
+    if selection["latest_by_key"]:
+        _refuse_options("cannot be combined with --latest-by-key", "changes")
     target = FileExport(None if file is None else Path(file), file_format, raw=raw, overwrite=overwrite)
     with interrupt_on_sigterm(), warnings_to(notifier(as_json=cli.json)), cli.open() as store:
         source = store.topic(topic)
         partitions = None if partition is None else [partition]
-        reader = source.read(partitions=partitions, **selection)
+        reader = _open_rows(source, changes, partitions=partitions, **selection)
         expected_rows = _expected_rows(source, partitions, selection) if target.shows_progress(cli) else None
         target.write(cli, reader, expected_rows=expected_rows, topic=topic)
-        if source.key and not selection["latest_by_key"]:
-            notifier(as_json=cli.json)(
-                f"topic {topic!r} is keyed, so the export includes old versions and deletes; for its current rows, "
-                "add --latest-by-key"
-            )
+
+
+def _open_rows(topic: jjq.Topic, changes: bool, start: Any, **selection: Any) -> pa.RecordBatchReader:
+    """Open the rows to export. Raise UsageError if the options do not choose between a keyed topic's rows and changes."""
+    if selection["latest_by_key"] or _is_given("start"):
+        return topic.read(start, **selection)
+    scan = Scan(topic, columns=selection["columns"], metadata=selection["metadata"], where=selection["where"])
+    if topic.key and not changes and not names_log_column(scan):
+        raise UsageError(
+            f"topic {topic.name!r} has a key; add --latest-by-key for its current rows, or --changes for its records, "
+            "which include replaced rows and deletes"
+        )
+    return topic._read_for_copy(**selection)
 
 
 def _expected_rows(topic: jjq.Topic, partitions: list[int] | None, selection: dict[str, Any]) -> int | None:
     """Estimate the rows of an export from its offsets. Return None if only reading them could tell."""
-    if selection["where"] is not None or selection["latest_by_key"]:
+    if selection["where"] is not None or selection["latest_by_key"] or has_bases(topic.row.config):
         return None
     try:
         start_offsets = topic.resolve(selection["start"], partitions=partitions)
@@ -146,10 +164,14 @@ def _expected_rows(topic: jjq.Topic, partitions: list[int] | None, selection: di
     return sum(end_offsets.values()) - sum(start_offsets.values())
 
 
+def _is_given(name: str) -> bool:
+    return click.get_current_context().get_parameter_source(name) is click.core.ParameterSource.COMMANDLINE
+
+
 def _refuse_options(reason: str, *names: str) -> None:
     """Raise UsageError if one of these options was given."""
     for name in names:
-        if click.get_current_context().get_parameter_source(name) is click.core.ParameterSource.COMMANDLINE:
+        if _is_given(name):
             raise UsageError(f"--{name.replace('_', '-')} {reason}")
 
 

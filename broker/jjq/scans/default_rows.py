@@ -34,16 +34,16 @@ def _top_level_names(sql: str) -> list[str]:
 
 
 def as_table(scan: Scan) -> Scan:
-    """Returns a scan of the current rows if the topic has a declared key, and otherwise of the records.
+    """Returns a scan of the current rows if the topic has a declared key, and otherwise of its base and records.
 
     An earlier version or time may be in a replaced topic. Then that topic's key decides.
     """
     table_scan = replace(scan, current=True)
     if scan.version is None:
         if not scan.topic.key:
-            return scan
+            return replace(scan, with_base=True)
         if scan.end == "latest":
             return table_scan
     if past.resolve_scan(table_scan).topic.key:
         return table_scan
-    return replace(scan, as_of=True)
+    return replace(scan, with_base=True, as_of=True)

@@ -44,8 +44,8 @@ def plan(scan: Scan, log: LogAccess, *, use_caches: bool = True) -> list[Part]:
     """Returns one part for each of the scan's partitions, in their order. Raises DataLoss and KeyMoved.
 
     The topic must have been refreshed. A part either lists its log slices or leaves the read to the store. A scan with
-    `where` is always left to the store. So is a read by key that can use snapshots, but without `use_caches` only if
-    the table may have a base snapshot.
+    `where` is left to the store, unless it adds a base to the records. So is a read by key that can use snapshots, but
+    without `use_caches` only if the table may have a base snapshot.
     """
     topic = scan.topic
     partitions = range(topic.partitions) if scan.partitions is None else topic.check_partitions(scan.partitions)
@@ -57,7 +57,7 @@ def plan(scan: Scan, log: LogAccess, *, use_caches: bool = True) -> list[Part]:
     ranges, base_snapshots = _resolve_ranges(scan, log, partitions)
     backdated_ranges = _with_backdated_rows(scan, ranges)
     ranges |= backdated_ranges
-    if scan.where is not None and not scan.current:
+    if scan.where is not None and not scan.current and not base_snapshots:
         return [Part(topic.id, rows, current=False) for rows in ranges.values()]
     if not scan.current:
         included_bases = base_snapshots if scan.with_base else None
@@ -217,7 +217,7 @@ def _check_feed(scan: Scan, tables: Sequence[PartitionOffsets]) -> None:
     """Raises DataLoss if a change feed would be incomplete. `tables` has the table's offsets in each partition.
 
     A feed is incomplete if the previous values of keys have expired, or if rows were removed without delete records
-    after the scan's start or end time.
+    after the scan's start or end time, or at its start offsets.
     """
     history.check_feed_start(scan.topic, scan.start, [bounds.partition for bounds in tables])
     topic = scan.topic
@@ -238,7 +238,7 @@ def _check_feed(scan: Scan, tables: Sequence[PartitionOffsets]) -> None:
     # The caller may have saved these offsets before or after the emptying.
     starts_at_emptying = emptied_offsets and emptied_offsets.items() <= start_positions.items()
     if starts_at_emptying and not scan.from_point:
-        _log.warning("topic %r was emptied where this change feed starts; the removed rows have no deletes", topic.name)
+        raise history.feed_gap_error(topic, "was emptied or replaced at these offsets", min(emptied_offsets))
 
 
 def _plan_record_parts(
@@ -269,7 +269,10 @@ def omitted_base_rows(topic: TableSource, start: Any, partitions: Iterable[int] 
 
     A partition counts only if the read starts at "earliest" or at a time that its base snapshot covers.
     """
-    start_positions = [start.get(p) for p in range(topic.partitions)] if isinstance(start, Mapping) else [start]
+    partitions = None if partitions is None else set(partitions)
+    start_positions = [start]
+    if isinstance(start, Mapping):
+        start_positions = [start.get(p) for p in partitions or range(topic.partitions)]
     starts_in_log = all(isinstance(position, int) or str(position) == "latest" for position in start_positions)
     if starts_in_log or not topic._log.reads_tables(skip=False):
         return 0
@@ -279,7 +282,7 @@ def omitted_base_rows(topic: TableSource, start: Any, partitions: Iterable[int] 
     topic.catch_up()
     positions = parse_for(start, topic.partitions, "start", topic._source.now_us())
     rows = 0
-    for partition in bases.keys() if partitions is None else bases.keys() & set(partitions):
+    for partition in bases.keys() if partitions is None else bases.keys() & partitions:
         position = positions.get(partition, Edge.EARLIEST)
         if position is Edge.EARLIEST or (isinstance(position, At) and position.us <= bases[partition].max_ts):
             rows += bases[partition].rows

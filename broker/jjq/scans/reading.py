@@ -59,7 +59,7 @@ def open_scan(requested_scan: Scan) -> tuple[list[Part], pa.RecordBatchReader]:
     def attempt() -> tuple[list[Part], pa.RecordBatchReader]:
         parts = scan.topic._with_all_partitions(lambda: planning.plan(scan, log))
         if scan.version is not None:
-            if not scan.current:
+            if not scan.current and not scan.with_base:
                 planning.refuse_omitted_base(scan.topic, scan.start, scan.partitions)
             past.version_of(requested_scan.topic, scan.version)  # records may have been removed during planning
         user_schema, metadata = scan.selection()
@@ -92,7 +92,7 @@ def read_parts(
         elif current:
             reads.append(_merge_from_log(log, run, request))
         else:
-            reads.append(_read_records(log, run, request))
+            reads.append(_read_records(log, run, request._replace(where=where)))
     return filter(len, itertools.chain(*reads))
 
 
@@ -225,6 +225,7 @@ def _read_bases_and_logs(
 ) -> Iterator[pa.RecordBatch]:
     """Yields each part's rows from its base snapshot and then from its log. `current_ends` are the snapshots' ends."""
     base_parts = []
+    log_parts = []
     slices = []
     for part in parts:
         base_end = part.base_end or 0
@@ -232,11 +233,15 @@ def _read_bases_and_logs(
             base_parts.append(
                 part.rows._replace(end=current_ends.get(part.rows.partition, base_end), spans=offset_ranges)
             )
-        slices += _slices_after_base(part)
+        if log_slices := _slices_after_base(part):
+            log_parts.append(part.rows._replace(spans=offset_ranges_of(log_slices)))
+            slices += log_slices
     reads = []
     if base_parts:  # without a declared key, the records that have no key are rows too
         reads.append(log.topic.read_table(request._replace(parts=base_parts, unfiltered=not log.topic.key)))
-    if slices:
+    if slices and request.where is not None:
+        reads.append(log.topic.read_table(request._replace(parts=log_parts, records=True)))
+    elif slices:
         reads.append(log.read(slices, request.user, request.metadata))
     yield from in_order_of(parts, reads)
 

@@ -155,11 +155,15 @@ class TableSource(TopicState):
         ends_without_start = {}
         for partition in range(self.partitions):
             end_offset = _given_offset(end, partition)
-            if end_offset is not None and (partitions is None or partition in partitions):
-                start_offset = _given_offset(start, partition)
+            if end_offset is None:
+                continue
+            start_offset = _given_offset(start, partition)
+            is_read = partitions is None or partition in partitions
+            if is_read:
                 check_range(self._row, partition, start_offset, end_offset, current_end)
-                if start_offset is None:
-                    ends_without_start[partition] = end_offset
+            # The ends of the other partitions also show which topic a mapping was taken from.
+            if start_offset is None and (is_read or isinstance(end, Mapping)):
+                ends_without_start[partition] = end_offset
         check_end_offsets(self._row, ends_without_start)
 
     def _fixed_handle(self) -> Self:

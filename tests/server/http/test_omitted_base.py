@@ -1,4 +1,9 @@
-"""The header that tells a reader of the records about a base."""
+"""What readers of the records, and new consumers, are told about a base."""
+
+import json
+import re
+
+import pytest
 
 from tests.support.tables import pass_history
 
@@ -25,3 +30,22 @@ def test_reads_from_the_beginning_count_the_rows_that_they_leave_out(front):
     arrow = "application/vnd.apache.arrow.stream"
     assert omitted("topics/t/records", arrow) == "9"
     assert omitted("topics/t/records?latest_by_key=true", arrow) is None
+
+
+@pytest.mark.parametrize("consumer", ["subscriber", "channel"])
+def test_new_consumer_is_refused_with_a_recipe_for_every_row(front, consumer):
+    def create(name, status, **body):
+        if consumer == "subscriber":
+            return front.json("POST", "/api/subscribers", json={"topic": "t", "name": name, **body}, status=status)
+        return front.json("PUT", f"/api/topics/t/channels/{name}", json=body, status=status)
+
+    topic = front.store.create_topic("t", schema={"id": int}, key="id", partitions=2, history="1 day")
+    topic.push_many([{"id": n} for n in range(4)])
+    pass_history(front.store)
+    error = create("all", 410)
+    assert error["code"] == "data_loss"
+    created = 201 if consumer == "subscriber" else 200
+    create("all", created, start="latest")
+    table_path = re.search(r"GET (\S+);", error["message"])[1]
+    assert len(front.json("GET", table_path)["records"]) == 4
+    create("rest", created, start=json.loads(re.search(r"\{.*\}", error["message"])[0]))

@@ -246,7 +246,8 @@ class Subscriber(HidesInternals, Handle):
     def seek(self, start: ReadPosition) -> None:
         """Durably moves the cursor to `start` (see `jjq.start`). A mapping moves only the partitions it names.
 
-        Raises SubscriberBusy while another consumer is polling, OffsetOutOfRange, or DataLoss for an expired offset.
+        Raises SubscriberBusy while another consumer is polling, OffsetOutOfRange, or DataLoss for an expired offset
+        or a start within the topic's base.
         """
 
     @abstractmethod

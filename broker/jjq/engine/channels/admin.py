@@ -12,9 +12,10 @@ from jjq.api.topic import Topic
 from jjq.base.clock import parse_duration
 from jjq.base.suggestions import suggest_name
 from jjq.engine.channels import dead_letter_topics
-from jjq.engine.consume.cursors import resolve_positions
+from jjq.engine.consume.cursors import refuse_start_in_base, resolve_positions
+from jjq.engine.topics import check_not_from_publish
 from jjq.errors import ChannelNotFound, Hint, InvalidArgument, TopicDeleted
-from jjq.model import ChannelRow, LogPosition
+from jjq.model import EPHEMERAL, ChannelRow, LogPosition
 from jjq.storage.context import Context
 
 MAX_ATTEMPTS = 5
@@ -37,6 +38,8 @@ def _find_or_create(context: Context, topic: Topic, name: str, create: bool, set
     append_only = isinstance(settings.get("dead_letter"), dead_letter_topics.AppendOnlyName)
     if stored_row is None and create:
         context.check_open(write=True)
+        if not name.endswith(EPHEMERAL):
+            check_not_from_publish(topic.row, f"channel {name!r}", f", or name the channel {name + EPHEMERAL!r}")
         dead_letter = dead_letter_topics.newly_used_topic(context, topic.name, name, None, settings)
         row, positions = plan_channel(topic, name, {**settings, "dead_letter": dead_letter})
         if row.max_attempts is not None:
@@ -81,7 +84,11 @@ def plan_channel(topic: Topic, name: str, settings: Mapping[str, Any]) -> tuple[
     row = ChannelRow(
         0, topic.id, topic.name, name, ACK_TIMEOUT_US, MAX_ATTEMPTS, ordered, dead_letter, False, topic._log.now_us()
     )
-    return _apply_settings(row, settings), resolve_positions(topic, settings.get("start", "earliest"), "error")
+    row = _apply_settings(row, settings)
+    start = settings.get("start", "earliest")
+    positions = resolve_positions(topic, start, "error")
+    refuse_start_in_base(topic, start, f"jjq channel create {topic.name} {name} --start")
+    return row, positions
 
 
 def _apply_settings(row: ChannelRow, settings: Mapping[str, Any]) -> ChannelRow:

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import json
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple
+from urllib.parse import quote
 
 import pyarrow as pa
 
 from jjq.api.topic import Topic
+from jjq.base.checks import counted
 from jjq.catalog.rows import MAX_OFFSET
 from jjq.engine.bases import base_snapshots_of, seek_in_bases
 from jjq.engine.topic_log import log_reader
-from jjq.errors import DamagedSegment, DataLoss
+from jjq.errors import DamagedSegment, DataLoss, Hint
 from jjq.model import LogPosition, PartitionLag, PartitionOffsets, Slice
+from jjq.scans.planning import omitted_base_rows
 from jjq.start import At, Edge, offset_of, parse_for
 from jjq.storage.bucket.reader import estimate_timestamp
 from jjq.storage.contracts import OffsetRange
@@ -49,9 +53,45 @@ def resolve_positions(
         earliest = bounds[partition].start
         if offset < earliest and on_data_loss != "skip":
             loss = log_reader(topic).loss_error(partition, offset, earliest, bounds[partition].end)
-            raise DataLoss(f"{loss.message}; start at 'earliest' to read the remaining records", **loss.details)
+            first_position = "'earliest'"
+            if not with_base and omitted_base_rows(topic, "earliest"):
+                first_position = f"offset {earliest} in that partition"
+            raise DataLoss(f"{loss.message}; start at {first_position} to read the remaining records", **loss.details)
         positions[partition] = LogPosition(max(offset, earliest), bounds[partition].lineage)
     return positions
+
+
+def refuse_start_in_base(topic: Topic, start: Any, command: str, partitions: Iterable[int] | None = None) -> None:
+    """Raises DataLoss if `start` asks for rows of a base snapshot, which subscribers and channels do not deliver.
+
+    Call it after resolving `start`, so that it sees a base that was created meanwhile. `command` is the same call on
+    the command line, up to its position.
+    """
+    rows = omitted_base_rows(topic, start, partitions)
+    if not rows:
+        return
+    name = topic.name
+    start_offsets = topic.resolve("earliest")
+    offsets_option = ",".join(f"{partition}={offset}" for partition, offset in start_offsets.items())
+    hint = Hint(
+        f"to get every row, start at 'latest' and then load store.topic({name!r}).table(); for only the remaining "
+        f"changes, start at store.topic({name!r}).resolve('earliest')",
+        cli=f"to get every row, run `{command} latest` and then load `jjq export {name} --latest-by-key`; for only the "
+        f"remaining changes, run `{command} {offsets_option}`",
+        http=f'to get every row, start at "latest" and then load GET /api/topics/{quote(name)}/table; for only the '
+        f"remaining changes, start at {json.dumps(start_offsets)}",
+    )
+    partition = max(start_offsets, key=start_offsets.__getitem__)
+    raise DataLoss(
+        f"topic {name!r} has {counted(rows, 'row')} from before its history, which a subscriber or channel that starts "
+        "there would not get",
+        hint=hint,
+        topic=name,
+        partition=partition,
+        asked=0,
+        earliest=start_offsets[partition],
+        lost=rows,
+    )
 
 
 def lags_of(topic: Topic, positions: Mapping[int, LogPosition]) -> list[PartitionLag]:

@@ -16,7 +16,7 @@ from jjq.base.awaiting import in_thread, with_lock
 from jjq.catalog.base import fenced_error
 from jjq.columns.records import bytes_of
 from jjq.engine.consume import warming
-from jjq.engine.consume.cursors import lags_of, resolve_positions
+from jjq.engine.consume.cursors import lags_of, refuse_start_in_base, resolve_positions
 from jjq.engine.consume.fetcher import Fetcher
 from jjq.engine.consume.live import LiveRecords
 from jjq.engine.consume.live_delivery import take_live
@@ -390,6 +390,7 @@ class EngineSubscriber(Subscriber):
                 positions = resolve_positions(self._topic, start, self.on_data_loss)
                 if isinstance(start, Mapping):
                     positions = {partition: position for partition, position in positions.items() if partition in start}
+                refuse_start_in_base(self._topic, start, f"jjq subscriber seek {self.name}", positions)
                 # A seek that fails may have taken effect, so refuse commits until the fetcher has moved too.
                 self._is_fenced = True
                 self._set_cursors(positions, only_forward=False)

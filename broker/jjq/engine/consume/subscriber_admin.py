@@ -9,9 +9,10 @@ from jjq.api.consume.subscriber import Subscriber
 from jjq.api.topic import Topic
 from jjq.base.suggestions import suggest_name
 from jjq.engine.consume import warming
-from jjq.engine.consume.cursors import resolve_positions
+from jjq.engine.consume.cursors import refuse_start_in_base, resolve_positions
 from jjq.engine.consume.subscriber import EngineSubscriber
 from jjq.engine.topic_log import all_topics, find_topic
+from jjq.engine.topics import check_not_from_publish
 from jjq.errors import Hint, InvalidArgument, SubscriberExists, SubscriberNotFound, TopicNotFound
 from jjq.model import SubscriberRow
 from jjq.storage.context import Context
@@ -25,8 +26,13 @@ def create(
     chosen_name = f"sub-{uuid.uuid4().hex[:16]}" if name is None else name
     row = SubscriberRow(uuid.uuid4().hex, chosen_name, topic.id, policy, context.now_us(), topic.name)
     stored_row = context.catalog.subscriber(chosen_name)
-    if stored_row is None and context.catalog.add_subscriber(row, resolve_positions(topic, start, policy), topic.name):
-        return EngineSubscriber(context, topic, row)
+    if stored_row is None:
+        check_not_from_publish(topic.row, "a subscriber")
+    if stored_row is None:
+        positions = resolve_positions(topic, start, policy)
+        refuse_start_in_base(topic, start, f"jjq subscriber create {topic.name} {chosen_name} --start")
+        if context.catalog.add_subscriber(row, positions, topic.name):
+            return EngineSubscriber(context, topic, row)
     stored_row = stored_row or context.catalog.subscriber(chosen_name)
     if stored_row is not None and stored_row.topic == topic.name and stored_row.topic_id != topic.id:
         topic = find_topic(context, topic.name)  # a correction has just moved the subscriber

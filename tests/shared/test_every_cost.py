@@ -305,6 +305,14 @@ def redact_one_record(t):
         assert store.redact(topic.name, "id = 7") == 1
 
 
+@costs(TABLE, 2)  # it reads the keys, and then writes a base
+def vacuum_one_key(t):
+    (topic := t.create()).delete(7)
+    with t.measuring(topic) as (store, _):
+        store.vacuum(topic.name, 0)
+    assert len(topic.read().read_all()) == 0
+
+
 @costs(TABLE, 5)
 def rebuild_keyed_pipe(t):
     source, generator, count = t.store.create_topic(f"source{t.size}"), np.random.default_rng(0), t.size // 4

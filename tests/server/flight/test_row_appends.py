@@ -69,7 +69,8 @@ def test_a_deleted_or_grown_topic_does_not_affect_the_others(store, client):
         deleted, grown, same = (producer.push(name, {"n": 1}, key="key") for name in NAMES)
         store.delete_topic("a")
         store.alter_topic("b", partitions=7)
-    assert isinstance(deleted.exception(), jjq.TopicDeleted)
+        producer.flush()
+        assert isinstance(deleted.exception(), jjq.TopicDeleted)
     assert grown.result().partition == store.topic("b").choose(None, b"key")[0] > 1
     assert same.result().offset == 1
     assert sorted(numbers(store, "b")) == sorted(numbers(store, "c")) == [0, 0, 1]
@@ -81,7 +82,9 @@ def test_each_topic_needs_its_own_permission(store, tmp_path):
     secret = create_token_secret(tmp_path / "store", "writer", read="*", write="b")
     with connected(store, token=secret) as client, client.producer(linger_ms=60_000) as producer:
         futures = queue(producer, 1)
-    assert [type(future.exception()) for future in futures[::2]] == [jjq.Forbidden, type(None), jjq.Forbidden]
+        producer.flush()
+        errors = [type(future.exception()) for future in futures]
+    assert errors[::2] == [jjq.Forbidden, type(None), jjq.Forbidden]
     assert [numbers(store, name) for name in NAMES] == [[], [1, 1], []]
 
 

@@ -108,7 +108,7 @@ def test_no_reader_notices_any_other_operation(sites, backend, shape):
         "push " * 20,
         "push_many push_file produce send_to_kafka push_batch_twice commit_stage delete_keys maintain",
         *["bookmark delete_day load_day overwrite restore undo_push"] * (shape == KEYED),
-        "add_column add_partition push_atomically verify back_up erase_replaced remove_old_files repair migrate push",
+        "add_column add_partition push_atomically verify back_up erase_replaced vacuum remove_old_files repair migrate push",
     ]
     names = [name for name in " read ".join(steps).split() if name == "read" or OPERATIONS[name].applies(site)]
     readers = [reader(0) for reader in READERS.values() if shape in reader.shapes]
@@ -128,6 +128,13 @@ def test_records_outlast_copies_unchanged(sites, shape, steps):
     site = sites("directory", shape=shape, partitions=2, is_marked=True, is_cold=shape != KEYED)
     readers = [READERS[name](0, False) for name in ("Table", "PointFeed", "Offsets", "KafkaWithEpochs")]
     check(run_script(site, readers, f"{TWO_DAYS} 0 push_many maintain read {steps} read"))
+
+
+@pytest.mark.parametrize(("shape", "removal"), [(KEYED, "delete_keys load_day"), (TYPED, "delete_day load_day")])
+def test_vacuum_changes_no_current_row(sites, shape, removal):
+    site = sites("directory", shape=shape, partitions=2, is_cold=True)
+    steps = f"{TWO_DAYS} {removal} read vacuum read push_many {removal} vacuum read verify repair read"
+    check(run_script(site, [READERS["Table"](0, False)], steps))
 
 
 def test_an_epoch_reveals_a_recreation(sites):

@@ -66,6 +66,7 @@ BY_FLIGHT: dict[str, tuple[str, str, ByFlight]] = {
     "topic.replace": ("admin", "topic", lambda r, t: _on_missing(r.swap_topic, f"#new:{'0' * 32}:{t}")),
     "topic.revert": ("admin", "topic", lambda r, t: _on_missing(r.revert_topic, t)),
     "topic.erase": ("admin", "topic", lambda r, t: r.erase_replaced(t)),
+    "topic.erase, vacuum": ("admin", "topic", lambda r, t: r.vacuum(t, 0)),
     "topic.redact": ("admin", "topic", lambda r, t: r.redact(t, "false")),
     "topic.rename": ("admin", "topic", lambda r, t: _on_missing(r.rename_topic, f"{t}-old", f"{t}-new")),
     "topic.rename, out": ("admin", "store", lambda r, t: _on_missing(r.rename_topic, f"{t}-old", "outside")),

@@ -18,7 +18,7 @@ EVERY_SETTING = {
     "leader.replication.throttled.replicas": "0:1,1:1",
     "local.retention.bytes": "1048576",
     "local.retention.ms": "86400000",
-    "max.compaction.lag.ms": "86400000",
+    "max.compaction.lag.ms": "172800000",
     "max.message.bytes": "5000",
     "message.timestamp.after.max.ms": "60000",
     "message.timestamp.before.max.ms": "60000",

@@ -129,16 +129,19 @@ def push_many(
     header_lists = None if headers is None else [check_headers(record_headers) for record_headers in headers]
     if delay is not None:
         header_lists = defer_all(header_lists, len(values), topic.check_delay(delay, log.now_us()))
-    if atomic:
-        topic.refresh_for_write(if_stale=True)
+    hashes_keys = partition is None and key_list is not None and any(key is not None for key in key_list)
+    if atomic:  # a commit does not check how its partitions were chosen
+        topic.refresh_for_write(if_stale=not hashes_keys)
     topic.refresh_before_rounding()
     while True:  # routes the rows again if the topic has gained partitions
+        if hashes_keys:
+            topic.check_may_hash()
         default_partition, partition_count = topic.choose(partition, None)
         routing = None
         if topic.key:
             unsplit_request = build_request(topic, values, key_list, header_lists, stamps)
             requests, routing = _split_by_declared_key(topic, unsplit_request, partition)
-        elif partition is not None or key_list is None or partition_count == 1:
+        elif key_list is None or not hashes_keys or partition_count == 1:
             requests = {default_partition: build_request(topic, values, key_list, header_lists, stamps)}
         else:
             routing = [default_partition if key is None else partition_of(key, partition_count) for key in key_list]
@@ -267,8 +270,8 @@ def push_prepared(
     def route() -> tuple[int, int]:
         """Returns the partition for rows without a key, and the partition count as in `TopicState.choose`."""
         target_partition, partition_count = topic.choose(partition, None)
-        if partition_count and keyless_partition is not None:
-            target_partition = keyless_partition % partition_count
+        if partition is None and keyless_partition is not None:
+            target_partition = keyless_partition % (partition_count or topic.partitions)
         return target_partition, partition_count
 
     is_large = table.nbytes > min(log.append_bytes, topic.config.max_batch_bytes)

@@ -21,6 +21,7 @@ from jjq.columns.schema import METADATA_TYPES, RAW_SCHEMA, describe_unknown_colu
 from jjq.config import TopicConfig
 from jjq.errors import Hint, InvalidArgument, RecordTooLarge, SchemaMismatch, TopicDeleted
 from jjq.format.codec import crc32c
+from jjq.format.kafka_routing import forbids_hashing
 from jjq.model import Slice, TopicRow, check_name_is_current
 
 Headers = Mapping[str, bytes | str | None] | Sequence[tuple[str, bytes | str | None]] | None
@@ -65,6 +66,7 @@ class TopicState:
         if row.id != self._row.id:  # another thread has moved the handle to a successor
             return
         self._row = row
+        self._forbids_hashing = forbids_hashing(row)
         needs_format = self._row_format is None or self._row_format.version != row.schema_version
         if row.schema is not None and needs_format:
             self._row_format = RowFormat(row.schema, row.schema_version, self.config.key, self.config.sequence_by)
@@ -285,12 +287,34 @@ class TopicState:
                         f"not {partition}; leave the partition out"
                     )
             return partition, 0
+        if self._forbids_hashing and key is not None:
+            self.check_may_hash()
         count = self.partitions
         if count == 1:
             return 0, 1
+        if self._forbids_hashing and key is None:  # the store refuses every append that depends on the count
+            return next(self._next_partition) % count, 0
         if key is None:
             return next(self._next_partition) % count, count
         return partition_of(key, count), count
+
+    def check_may_hash(self) -> None:
+        """Raises InvalidArgument if jjq's hash would separate a key from the records that Kafka's producers gave it."""
+        if self._forbids_hashing:
+            self.refresh_for_write()  # the cleanup policy may have changed
+        if self._forbids_hashing:
+            raise InvalidArgument(
+                f"Kafka's producers have written to the compacted topic {self.name!r}, and jjq's hash would put a key "
+                "in another partition than its earlier records",
+                hint=Hint(
+                    "pass the key's partition, which read(metadata=['_key', '_partition']) shows, as partition=N, or "
+                    "use a Kafka producer",
+                    cli="give the key's partition with --partition, or use a Kafka producer",
+                    http="give the key's partition as `partition`, or use a Kafka producer",
+                    spark="write each key's partition in the column `partition`, or use Spark's Kafka sink",
+                ),
+                topic=self.name,
+            )
 
     def plain(self, value: object) -> bytes | None:
         """Converts a value for a topic without a schema to bytes. A null Arrow scalar becomes None."""

@@ -42,12 +42,23 @@ from jjq.reports import BrokerInfo, MaintenanceReport, Progress, VerifyReport
 
 
 class RedactionStep(NamedTuple):
-    """The records that one step has changed or counted, and the progress of its phase. Only the last has `copies`."""
+    """The records that one step has changed or counted, and the progress of its phase.
+
+    `copied_records` counts those in replaced topics and dead letters. Only the last step has `copies`, which lists the
+    places that the redaction does not cover.
+    """
 
     records: int = 0
     done: int = 0
     total: int = 0
     copies: list[dict[str, str]] | None = None
+    copied_records: int = 0
+
+    def added_to(self, totals: RedactionStep) -> RedactionStep:
+        """Returns this step, with the counts of the earlier ones added."""
+        return self._replace(
+            records=totals.records + self.records, copied_records=totals.copied_records + self.copied_records
+        )
 
 
 class Backend(Protocol):
@@ -82,6 +93,7 @@ class Backend(Protocol):
     def swap_topic(self, name: str, expected: TopicOffsets | None, batch: CommitRequest) -> Topic: ...
     def revert_topic(self, store: Any, name: str, force: bool) -> Topic: ...
     def erase_replaced(self, name: str) -> bool: ...
+    def vacuum(self, name: str, hours: float) -> None: ...
     def redact(
         self, name: str, where: Where, columns: list[str] | None, only_count: bool
     ) -> Iterator[RedactionStep]: ...
@@ -187,13 +199,19 @@ class Backend(Protocol):
 
     def topic_on_first_use(self, name: str, use: Callable[[Topic], object], **settings: Any) -> Topic:
         """Opens a topic. A missing one is created if the store allows that and `use` succeeds in a dry run."""
+        partitions = 1 if settings.get("ephemeral") or name.endswith(EPHEMERAL) else self.default_partitions
+        return self._open_or_create(
+            name, use, partitions, lambda: self.create_topic(name, partitions, None, False, settings)
+        )
+
+    def _open_or_create(
+        self, name: str, use: Callable[[Topic], object], partitions: int, create: Callable[[], Topic]
+    ) -> Topic:
         try:
             return self.topic(name)
         except TopicNotFound:
             if not self.create_topics or self.state.read_only or is_hidden(name):
                 raise
-        is_ephemeral = settings.get("ephemeral") or name.endswith(EPHEMERAL)
-        partitions = 1 if is_ephemeral else self.default_partitions
         try:
             use(DryRunTopic(name, partitions))
         except JjqError:
@@ -202,6 +220,6 @@ class Backend(Protocol):
             raise
         while True:  # other processes may create and delete the topic at any time
             with contextlib.suppress(TopicExists):
-                return self.create_topic(name, partitions, schema=None, exist_ok=False, settings=settings)
+                return create()
             with contextlib.suppress(TopicNotFound):
                 return self.topic(name)

@@ -86,9 +86,11 @@ class ConsumerPosition(NamedTuple):
     offset: int  # the first that it has not finished
 
 
-def consumer_positions(reads: Statements | Driver, topic: TopicRow) -> list[ConsumerPosition]:
-    """Returns the positions of a topic's consumers, except the subscribers of streams, which never block a swap."""
-    users = reads.rows("topic_users", topic_id=topic.id, name=topic.name)
+def consumer_positions(
+    reads: Statements | Driver, topic: TopicRow, *, with_streams: bool = False
+) -> list[ConsumerPosition]:
+    """Returns the positions of a topic's consumers. The subscribers of streams never block a swap, so they are optional."""
+    users = [] if with_streams else reads.rows("topic_users", topic_id=topic.id, name=topic.name)
     stream_subscribers = {("subscriber", name) for kind, name in users if kind == "switching"}
     return [
         ConsumerPosition(f"{kind} {name!r}", partition, offset if lease_start is None else min(offset, lease_start))

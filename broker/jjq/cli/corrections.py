@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import math
+import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -13,7 +15,7 @@ import pyarrow as pa
 
 from jjq.api.backend import RedactionStep
 from jjq.api.redaction import check_request, describe_copied_records, describe_copies, describe_effects, run_steps
-from jjq.base.checks import short_repr
+from jjq.base.checks import check_number, short_repr
 from jjq.cli import arguments, output
 from jjq.cli.exits import interrupt_on_sigterm
 from jjq.cli.file_options import file_options, notifier, open_sources
@@ -60,7 +62,8 @@ def _confirm_action(action: str, *, replaces: bool) -> None:
 def delete_rows(cli: Invocation, topic: str, where: str, yes: bool) -> None:
     """Delete the rows that match a condition.
 
-    A keyed topic gets deletes. Any other topic continues as a copy of its remaining records.
+    A keyed topic gets deletes. Any other topic continues as a copy of its remaining records. The rows stay
+    readable in the table's history until `jjq topic vacuum` erases them.
     """
     with _open_correction(cli, topic) as correction:
         row_filter = correction.parse(where)
@@ -69,7 +72,30 @@ def delete_rows(cli: Invocation, topic: str, where: str, yes: bool) -> None:
             _confirm_action(f"This deletes {output.count(rows, 'row')} of topic {topic}.", replaces=not handle.key)
         with progress_bar(f"delete-rows {topic}", quiet=cli.json, in_bytes=False) as report:
             rows = correction.delete(row_filter, report)
-    cli.show({"topic": topic, "deleted": rows}, f"{output.count(rows, 'row')} deleted from {topic}")
+    text = f"{output.count(rows, 'row')} deleted from {topic}"
+    if rows:
+        text += f"; to erase deleted rows from its history too, run `jjq topic vacuum {shlex.quote(topic)} --hours 0`"
+    cli.show({"topic": topic, "deleted": rows}, text)
+
+
+@click.command(cls=Command, examples=["jjq topic vacuum flights --hours 168 --yes"])
+@_name
+@click.option(
+    "--hours", type=float, metavar="N", required=True, help="Keep the changes of the last N hours. With 0, keep none."
+)
+@arguments.yes_option
+def vacuum(cli: Invocation, topic: str, hours: float, yes: bool) -> None:
+    """Erase replaced and deleted rows, and their files.
+
+    Current rows and the changes of the period stay. It fails if a consumer needs the old records, and cannot be undone.
+    """
+    rows = f"every row of topic {output.printable_text(topic)} that was replaced or deleted"
+    if check_number(hours, "--hours", 0, math.inf):
+        rows += f" more than {hours:g} {'hour' if hours == 1 else 'hours'} ago"
+    with interrupt_on_sigterm(), cli.open() as store:
+        confirm(yes, f"This erases {rows}, and cannot be undone.")
+        store.vacuum(topic, hours)
+    cli.show({"topic": topic, "hours": hours}, f"erased {rows}")
 
 
 @click.command(cls=Command, examples=["jjq topic overwrite flights flights.csv --null NA --yes"])
@@ -208,4 +234,4 @@ def redact(cli: Invocation, topic: str, where: str, columns: str | None, yes: bo
     )
 
 
-COMMANDS = (delete_rows, overwrite, restore, redact)
+COMMANDS = (delete_rows, vacuum, overwrite, restore, redact)

@@ -174,6 +174,9 @@ class Client(Backend):
     def erase_replaced(self, name: str) -> bool:
         return bool(self._name_action("erase_replaced", name=name))
 
+    def vacuum(self, name: str, hours: float) -> None:
+        self.connection.ask("vacuum", answer_s=_LONG_S, name=name, hours=hours)  # a repeat is harmless
+
     def features(self) -> Features:
         return self._session.current_features()
 
@@ -190,7 +193,7 @@ class Client(Backend):
         try:
             while step.copies is None:
                 reply = self.connection.act("redact", answer_s=_LONG_S, handle=handle, **args)
-                yield (step := RedactionStep(*(reply[field] for field in RedactionStep._fields)))
+                yield (step := RedactionStep(**reply))
         finally:
             self.connection.tell("close_handle", handle=handle)
 
@@ -268,7 +271,9 @@ class Client(Backend):
     def stage(
         self, default_partition: int, owner: tuple[str, int] | None, inline_bytes: int, statement_id: str | None = None
     ) -> Stage:
-        return staging.RemoteStage(self._session, default_partition, owner, inline_bytes, statement_id)
+        return staging.RemoteStage(
+            self._session, default_partition, owner, inline_bytes=inline_bytes, statement_id=statement_id
+        )
 
     def commit(self, request: CommitRequest) -> Commit:
         return staging.commit(self._session, request)

@@ -26,6 +26,7 @@ from jjq.base.patterns import compile_glob
 from jjq.catalog.groups import GroupCatalog
 from jjq.catalog.views import ViewCatalog
 from jjq.catalog.writers import described_writers, writer_lookup
+from jjq.config import FROM_PUBLISH
 from jjq.engine import conditions, topics
 from jjq.engine.awaited_end_offsets import AwaitedEndOffsets
 from jjq.engine.channels import admin as channel_admin
@@ -48,6 +49,7 @@ from jjq.format.requests import Append
 from jjq.format.statistics import Bounds
 from jjq.history.epochs import TopicLineages
 from jjq.model import (
+    EPHEMERAL,
     Commit,
     LogPosition,
     ObjectInfo,
@@ -169,13 +171,23 @@ class Engine(Backend):
             topics.find(self.context, name)  # reports a mistyped name
         return was_erased
 
-    def redact(self, name: str, where: Where, columns: list[str] | None, only_count: bool) -> Iterator[RedactionStep]:
+    def vacuum(self, name: str, hours: float) -> None:
+        from jjq.engine.maintenance.vacuum import vacuum
+
+        vacuum(self.context, name, hours)
+
+    def redact(
+        self,
+        name: str,
+        where: Where,
+        columns: list[str] | None,
+        only_count: bool,
+        authorize: Callable[[TopicRow], object] = bool,
+    ) -> Iterator[RedactionStep]:
         from jjq.engine.redaction.restarts import redaction_steps
 
         self.context.check_open(write=True)
-        if not only_count:
-            objects.locate_orphans(self.context, name)
-        return redaction_steps(self.context, name, where, columns, only_count)
+        return redaction_steps(self.context, name, where, columns, only_count, authorize)
 
     def rename_topic(self, name: str, new_name: str) -> Topic:
         return open_topic(self.context, swap.rename(self.context, name, new_name))
@@ -220,7 +232,9 @@ class Engine(Backend):
     def stage(
         self, default_partition: int, owner: tuple[str, int] | None, inline_bytes: int, statement_id: str | None = None
     ) -> Stage:
-        return staging.EngineStage(self.context, default_partition, owner, inline_bytes, statement_id)
+        return staging.EngineStage(
+            self.context, default_partition, owner, inline_bytes=inline_bytes, statement_id=statement_id
+        )
 
     def commit(self, request: CommitRequest) -> Commit:
         request = table_writers.resolve(self.context, request)
@@ -328,8 +342,13 @@ class Engine(Backend):
     def publish(self, name: str, data: bytes | str) -> int:
         count = sum(subscription.matches(name) for subscription in self.context.coordinator.subscriptions())
 
+        def create() -> Topic:
+            state = {} if name.endswith(EPHEMERAL) else {FROM_PUBLISH: True}
+            row = topics.create(self.context, name, 1, None, False, {"ephemeral": True}, stored_state=state)
+            return open_topic(self.context, row)
+
         def open_or_create(name: str) -> Topic:  # an ephemeral topic is deleted when its last holder leaves
-            return self.topic_on_first_use(name, lambda dry_run: dry_run.push(data), ephemeral=True)
+            return self._open_or_create(name, lambda dry_run: dry_run.push(data), 1, create)
 
         by_name(open_or_create, lambda find: find(name).push(data), retries_replacements=True)
         return count

@@ -18,7 +18,7 @@ class LogSettings:
 
     topic_name: str
     schema_version: int
-    partitions: int
+    partitions: int  # an append that was routed among fewer is refused; see `min_partition_count`
     sync: str
     sync_interval_ms: int
     segment_bytes: int

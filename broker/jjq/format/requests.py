@@ -28,7 +28,10 @@ OVERHEAD_BYTES = 400  # per message
 
 
 class MorePartitions(Exception):
-    """Partitions were added after the request was routed. Nothing was appended."""
+    """The request must be routed again, because the topic has gained partitions or `forbids_hashing`.
+
+    Nothing was appended.
+    """
 
 
 @dataclass(eq=False, slots=True)

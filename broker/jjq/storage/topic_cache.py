@@ -13,6 +13,7 @@ from jjq.columns.schema import physical_schema_of
 from jjq.config import TopicConfig
 from jjq.format import snapshots
 from jjq.format.contracts import LogSettings
+from jjq.format.kafka_routing import min_partition_count
 from jjq.format.row_codec import RowCodec
 from jjq.format.row_template import SingleRowTemplate, row_template
 from jjq.format.template import RowsTemplate
@@ -80,7 +81,7 @@ class TopicMetadata:
         return LogSettings(
             row.name,
             row.schema_version,
-            row.partitions,
+            min_partition_count(row),
             config.sync,
             config.sync_interval_ms,
             config.segment_bytes,

@@ -93,8 +93,6 @@ def _maintain(store: Store, topic: Topic, optimizes: bool = False) -> dict[str, 
         "added_files": len(new_ids - old_ids),
         "removed_files": len(old_ids - new_ids),
         "problems": [*report.errors, *(["another process is running it"] if report.busy else [])],
-        "has_key": bool(topic.key),
-        "history_us": topic.config.history_us,
     }
 
 
@@ -104,4 +102,5 @@ _PROCEDURES: dict[str, Callable[..., Any]] = {
     "history": lambda _, topic, limit: list_history(topic, limit),
     "maintain": _maintain,
     "restore": _restore,
+    "vacuum": lambda store, topic, hours: store.vacuum(topic.name, hours),
 }

@@ -23,7 +23,7 @@ from jjq.debezium.placeholder import DEFAULT
 from jjq.debezium.positions import ChangePosition, precedes
 from jjq.debezium.snapshots import NEW_SNAPSHOT, SnapshotTracker
 from jjq.debezium.type_changes import TableTypes, TypeChangeChecker
-from jjq.integration import DELETED, QueryInfo, QueryRecord, RunId
+from jjq.integration import DELETED, QueryInfo, QueryRecord, RunId, has_bases
 from pyspark_jjq.debezium.notes import Notes
 from pyspark_jjq.debezium.saved_types import SavedTypes
 from pyspark_jjq.write.identity import QUERY_ID
@@ -172,7 +172,7 @@ class Replica:
         """Decode a micro-batch's records, and return a queue of each partition's events in offset order."""
         source = self._store.topic(self._source)
         offsets = source.offsets()
-        has_base = source.config.history_us is not None  # a stream starts with the base
+        has_base = has_bases(source.row.config)  # a stream starts with the base
         if batch_id == 0 and not (self._skip_lost or has_base) and any(bounds.start for bounds in offsets):
             raise jjq.DataLoss(
                 f"the first records of topic {self._source!r} have been removed, so rows would be missing; pass "

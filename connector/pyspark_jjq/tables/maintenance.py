@@ -1,4 +1,4 @@
-"""`Table.optimize` and `Table.vacuum`, which both run the store's maintenance."""
+"""`Table.optimize` and `Table.vacuum`."""
 
 from __future__ import annotations
 
@@ -10,13 +10,11 @@ from typing import Any
 from pyspark.sql import DataFrame
 
 from jjq import InvalidArgument
-from jjq.integration import format_duration, key_statement, short_repr
+from jjq.integration import short_repr
 from pyspark_jjq.tables import results
 from pyspark_jjq.tables.catalog_name import CatalogName
 
 log = logging.getLogger("jjq.spark")
-
-_HOUR_US = 3_600_000_000
 
 
 class OptimizeBuilder:
@@ -47,27 +45,15 @@ class OptimizeBuilder:
 
 
 def vacuum(name: CatalogName, retention_hours: float | None) -> DataFrame:
-    """Run maintenance, and warn once if it does not keep versions for `retention_hours`."""
+    """Run `Store.vacuum`, or without a period the store's maintenance."""
     is_number = isinstance(retention_hours, int | float) and not isinstance(retention_hours, bool)
-    if retention_hours is not None and not (is_number and 0 <= retention_hours < float("inf")):
+    if retention_hours is None:
+        _maintain(name)
+    elif is_number and 0 <= retention_hours < float("inf"):
+        name.call("vacuum", hours=retention_hours)  # a repeat is harmless
+    else:
         raise InvalidArgument(f"retentionHours must be a number from 0 up, not {short_repr(retention_hours)}")
-    report = _maintain(name)
-    if retention_hours is not None and report["history_us"] != round(retention_hours * _HOUR_US):
-        _warn_once(f"vacuum does not apply retentionHours to table {name.sql}. {_retention_advice(name, report)}")
     return name.spark.range(0).select()
-
-
-def _retention_advice(name: CatalogName, report: dict[str, Any]) -> str:
-    if not report["has_key"]:
-        return (
-            "Its replaced versions are kept for a day at most, and Store.erase_replaced deletes them at once. To choose "
-            f"a period, run {key_statement(name.sql)}, and set the property history"
-        )
-    period = "forever" if report["history_us"] is None else f"for {format_duration(report['history_us'])}"
-    return (
-        f"Its replaced and deleted rows are kept {period}; to change that, run ALTER TABLE {name.sql} SET TBLPROPERTIES "
-        "(history '7 days')"
-    )
 
 
 def _maintain(name: CatalogName, **arguments: bool) -> dict[str, Any]:

@@ -178,7 +178,10 @@ class Table:
         return OptimizeBuilder(self._name)
 
     def vacuum(self, retentionHours: float | None = None) -> DataFrame:
-        """Run the store's maintenance, which removes unused files. The property `history` says how long versions stay."""
+        """Erase the rows that were replaced or deleted at least `retentionHours` ago, as `Store.vacuum` does.
+
+        Without a period, it only runs the store's maintenance, which removes unused files.
+        """
         return maintenance.vacuum(self._name, retentionHours)
 
     @classmethod

@@ -37,7 +37,7 @@ BY_HTTP = {
         "pubsub": "GET /api/stream", "pubsub_channels": "GET /api/stats", "pubsub_numsub": "GET /api/stats",
         "pubsub_numpat": "GET /api/stats", "await_records": "GET /api/records",
         "draft_topic": f"POST {TOPIC}/drafts", "swap_topic": f"POST {TOPIC}/swap", "revert_topic": f"POST {TOPIC}/revert",
-        "erase_replaced": f"DELETE {TOPIC}/replaced", "rename_topic": f"POST {TOPIC}/rename", "namespaces": "GET /api/namespaces",
+        "erase_replaced": f"DELETE {TOPIC}/replaced", "vacuum": f"POST {TOPIC}/vacuum", "rename_topic": f"POST {TOPIC}/rename", "namespaces": "GET /api/namespaces",
         "create_namespace": "PUT /api/namespaces/{name}", "delete_namespace": "DELETE /api/namespaces/{name}",
         # A client makes a correction from a read, staged files, and a commit or swap.
         **dict.fromkeys(("delete_rows", "overwrite_topic", "restore_topic"), f"POST {TOPIC}/swap"),

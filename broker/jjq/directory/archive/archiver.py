@@ -95,6 +95,7 @@ class Archiver:
         self._report = run.report
         self._progress = run.progress
         self._stop = run.stop
+        self._may_remove = run.may_remove
 
     def run(self, now: int, grace_us: int | None, thorough: bool) -> None:
         """Runs all phases if there is a cold store. The first failure is also saved for health reports."""
@@ -140,7 +141,8 @@ class Archiver:
             if (appended_at := self._uploads.oldest_unarchived_merge(topic_id)) is not None:
                 dead_before = min(dead_before, appended_at - 1)
         started_at = time.monotonic()
-        while self._may_continue(started_at) and (deleted_count := self._cold.collect(dead_before, sidecars=True)):
+        collect = partial(self._cold.collect, dead_before, sidecars=True, only=self._may_remove)
+        while self._may_continue(started_at) and (deleted_count := collect()):
             self._report.cold_deleted += deleted_count
 
     def _abort_interrupted_uploads(self) -> None:

@@ -21,7 +21,7 @@ from jjq.catalog.versions import REPAIR_LINEAGES
 from jjq.columns.evolution import extends_schema, merge_schemas
 from jjq.columns.provisional import adopt_replacements
 from jjq.columns.schema import RAW_SCHEMA, physical_schema_of
-from jjq.config import MAX_PARTITIONS, TopicConfig
+from jjq.config import MAX_PARTITIONS, TopicConfig, has_bases
 from jjq.directory import layout, sidecars, topic_file
 from jjq.directory.log.salvage import DamagedFile
 from jjq.directory.repair.bases import find_base_snapshot, restore_base_snapshot
@@ -370,7 +370,7 @@ class CatalogRebuild:
         if snapshot is not None:
             self._base_snapshots.append(snapshot)
             start = snapshot.end
-        elif topic.row.config.get("history_us") and start > emptied_at(topic.row, partition):
+        elif has_bases(topic.row.config) and start > emptied_at(topic.row, partition):
             self._report.gone.append(
                 f"partition {partition} of topic {topic.row.name!r} has no base; the rows set before offset {start} are lost"
             )

@@ -54,6 +54,8 @@ class GarbageCollector:
         """Removes the obsolete files that are due by the time `due_by`, or all of them if that is None."""
         history = self._context.catalog.history
         due_keys = self._context.catalog.garbage(due_by)
+        if self._run.may_remove is not None:
+            due_keys = list(filter(self._run.may_remove, due_keys))
         self._housekeeping.begin_collection()
         for start in range(0, len(due_keys), _BATCH_ROWS):
             keys = due_keys[start : start + _BATCH_ROWS]

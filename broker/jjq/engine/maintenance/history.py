@@ -9,6 +9,7 @@ from functools import partial
 import pyarrow as pa
 
 from jjq.catalog.retention import RetentionFloor
+from jjq.catalog.rows import Statements
 from jjq.columns import compute as pc
 from jjq.config import TopicConfig
 from jjq.engine.bases import BaseReplaced
@@ -48,6 +49,7 @@ class HistoryMaintenance:
         self._report = run.report
         self._snapshots = snapshots
         self._tombstones = Tombstones(context)
+        self._vacuumed_ids = set[str]()  # of the topics whose bases move regardless of their settings
 
     def find_due_topics(
         self, topics: Sequence[TopicRow]
@@ -110,6 +112,12 @@ class HistoryMaintenance:
             self._move_singly(topic, parts, start_offsets)
         elif parts:
             self._build_bases(topic, parts, partial(self._commit_bases, topic, start_offsets))
+
+    def move_bases_now(self, topic: TopicRow, end_offsets: Mapping[int, int]) -> None:
+        """Like `drop_expired`, for a vacuum. The bases wait for every subscriber, channel and pipe."""
+        self._vacuumed_ids.add(topic.id)
+        ranges = [ExpiredSegments(topic.id, partition, 0, end, end) for partition, end in sorted(end_offsets.items())]
+        self.drop_expired(topic, ranges, {})
 
     def _move_singly(self, topic: TopicRow, parts: Sequence[TablePart], start_offsets: Mapping[int, int]) -> None:
         """Advances one base snapshot at a time, so that each can use the disk space that the earlier ones freed."""
@@ -228,9 +236,13 @@ class HistoryMaintenance:
     def _commit_bases(
         self, topic: TopicRow, start_offsets: dict[int, int], base_snapshots: list[TableSnapshot]
     ) -> None:
-        waits = TopicConfig.from_dict(topic.config).retention_waits
+        is_vacuum = topic.id in self._vacuumed_ids
+
+        def is_due(tx: Statements) -> bool:
+            return is_vacuum or retention.has_same_limits(topic, tx)
+
+        waits = is_vacuum or TopicConfig.from_dict(topic.config).retention_waits
         references = dict(self._find_object_references(topic, base_snapshots))
-        is_due = partial(retention.has_same_limits, topic)
         due_at = self._snapshots.dropped_due_at()
         snapshots = self._catalog.snapshots
         dropped_segments = (

@@ -48,7 +48,10 @@ def _find_keys_with_rows(locator: SnapshotLocator, keys: pa.ChunkedArray) -> pa.
     """
     if not len(keys):
         return keys
-    offsets = locator.topic.offsets()
+    topic = locator.topic
+    # `Topic.offsets` would refuse a replaced topic, whose bases move too.
+    partitions = range(locator.context.catalog.partition_count(topic.id))
+    offsets = locator.context.reader(topic.id, topic.name).source.offsets(partitions)
     start_offsets = table_start_offsets(offsets, locator.context.catalog.snapshots.base_snapshots(locator.topic.id))
     offset_ranges = ((bounds, (start_offsets[bounds.partition], bounds.end)) for bounds in offsets)
     parts = [

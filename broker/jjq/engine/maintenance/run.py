@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import threading
 import time
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Container, Iterator, Mapping
 from functools import partial
 
 from jjq.base.activity import SNAPSHOTS
@@ -92,6 +92,7 @@ class Maintenance:
         stop: threading.Event | None = None,
         failed_builds: FailedBuilds | None = None,
         optimized_id: str | None = None,
+        may_remove: Callable[[str], bool] | None = None,
     ) -> None:
         self._failed_builds = failed_builds or FailedBuilds()
         self._context = context
@@ -103,7 +104,7 @@ class Maintenance:
         self.report = MaintenanceReport()
         self.has_cleaned_up = False
         run = MaintenanceRun(
-            self.report, progress, grace_us, self._now, stop, context.hot.release_files, self._active_bytes
+            self.report, progress, grace_us, self._now, stop, context.hot.release_files, self._active_bytes, may_remove
         )
         self._housekeeping = context.storage.housekeeping(run)
         self._garbage = GarbageCollector(context, self._housekeeping, run)
@@ -398,6 +399,16 @@ class Maintenance:
             errors=len(report.errors) - errors_before,
         )
         self._free_space_between_steps()
+
+    # The steps of a vacuum, which has its own claims
+
+    def move_bases(self, topic: TopicRow, end_offsets: Mapping[int, int]) -> None:
+        """Moves bases to the ends of segments, whatever the topic's settings, unless a consumer needs the records."""
+        self._history.move_bases_now(topic, end_offsets)
+
+    def remove_files(self, topics: list[TopicRow]) -> None:
+        """Removes the obsolete files that `may_remove` accepts, once the cold store has the files that replace them."""
+        self._clean_up(topics, thorough=False)
 
     # Compaction
 

@@ -26,6 +26,7 @@ from jjq.engine.swaps.drafts import OpenTopic, fill
 from jjq.engine.swaps.swap_state import SwapState, check_state
 from jjq.engine.write import objects, staging
 from jjq.errors import CommitConflict, Hint, InvalidArgument, TopicInUse
+from jjq.format import kafka_routing
 from jjq.format.key_sets import KEY, KeySet
 from jjq.history.continuation import Continuation, CopiedPartition, first_of_series
 from jjq.model import SWAP, PartitionOffsets, Slice, StagedFile, TopicOffsets, TopicRow, visible_name
@@ -295,7 +296,8 @@ class Handover:
             continuations.move_consumers(tx, old_topic, new_topic, self._copies)
         offsets = versions.closed_offsets(tx, new_topic.id)
         state = new_topic.swap._replace(continues=self._build_continuation(old_topic, offsets)._asdict())
-        new_topic = replace(new_topic, config=new_topic.config | {SWAP: state.to_stored_fields()})
+        config = new_topic.config | kafka_routing.inherited_entries(old_topic) | {SWAP: state.to_stored_fields()}
+        new_topic = replace(new_topic, config=config)
         continuations.move_writers(tx, old_topic, new_topic, offsets)
         return new_topic, offsets
 

@@ -121,6 +121,11 @@ def find_replaced(context: Context, name: str | None) -> list[TopicRow]:
     return [row for row, _, _ in _find_hidden(context, name) if is_replaced(row.name)]
 
 
+def list_with_times(context: Context, name: str) -> list[tuple[TopicRow, int]]:
+    """Returns every draft and replaced topic of a name, also the retired ones, with the time since which it is hidden."""
+    return [(row, _hidden_at(row)) for row, _, _ in _find_hidden(context, name, retired=True)]
+
+
 def retirement_times(context: Context, count: int = MAX_OFFSET) -> dict[str, int]:
     """When the first `count` retired topics were retired, by ID."""
     return {

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from jjq.engine.early_closes import CLOSED_EARLY
 from jjq.errors import Hint
+from jjq.format.kafka_routing import KAFKA_ROUTED
 from jjq.history.continuation import CORRECT
 from jjq.history.swap_record import SwapRecord
 from jjq.model import PartitionOffsets, TopicRow
@@ -26,8 +27,8 @@ class SwapState(NamedTuple):
 
     @classmethod
     def of(cls, row: TopicRow, offsets: Sequence[PartitionOffsets]) -> SwapState:
-        # The swap itself adds CLOSED_EARLY, so that setting must not count as a change.
-        config = {name: value for name, value in row.config.items() if name != CLOSED_EARLY}
+        # The swap itself adds CLOSED_EARLY, and takes over KAFKA_ROUTED, so neither counts as a change.
+        config = {name: value for name, value in row.config.items() if name not in (CLOSED_EARLY, KAFKA_ROUTED)}
         definition = zlib.crc32(json.dumps([row.partitions, row.schema_version, config], sort_keys=True).encode())
         end_sum = sum(bounds.end for bounds in offsets)
         lineage_sum = sum(bounds.lineage for bounds in offsets)

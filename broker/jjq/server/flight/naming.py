@@ -151,6 +151,12 @@ def erase_replaced(call: FlightCall, name: Any) -> bool:
 
 
 @action
+def vacuum(call: FlightCall, name: Any, hours: Any) -> None:
+    call.caller.authorize("topic.erase", name)
+    call.store.vacuum(name, hours)
+
+
+@action
 def rename_topic(call: FlightCall, name: Any, new_name: Any) -> dict[str, Any]:
     return _forget_and_pack(call, rights.rename_topic(call.store, call.caller, name, new_name))
 

@@ -99,6 +99,12 @@ class Redaction(Body):
     columns: list[str] | UnsetType = UNSET
 
 
+class Vacuum(Body):
+    """The changes of the last `hours` stay."""
+
+    hours: float
+
+
 class TopicChanges(TopicSettings):
     """At least one field is required."""
 

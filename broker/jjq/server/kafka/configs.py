@@ -25,6 +25,8 @@ _FOREVER_MS = 100 * 365 * 86_400_000  # programs write Long.MAX_VALUE for no lim
 _INT_MAX = (1 << 31) - 1
 _LONG_MAX = (1 << 63) - 1
 _POLICY = "cleanup.policy"
+_MIN_LAG = "min.compaction.lag.ms"
+_MAX_LAG = "max.compaction.lag.ms"  # the deadline by which a replaced value leaves a compacted topic
 _RETENTION = ("retention.ms", "retention.bytes")
 _FLUSH = ("flush.messages", "flush.ms")
 # This key is in a topic's `kafka_settings` while its policy does not allow its history.
@@ -149,8 +151,9 @@ _EQUIVALENTS = {
     ),
 }
 _FLAG = _pattern_parser("(?i)true|false", "true or false")
-# These tune parts of Kafka that jjq does not have, with the defaults that are reported. Those without one are from Kafka 3.
-_INERT_SETTINGS: dict[str, tuple[Parser, object]] = {
+# The other settings, with the defaults that are reported. Those without one are from Kafka 3. Most tune parts of Kafka that
+# jjq does not have.
+_OTHER_SETTINGS: dict[str, tuple[Parser, object]] = {
     "compression.gzip.level": (_pattern_parser("-1|[1-9]", "-1 or an integer from 1 to 9"), -1),
     "compression.lz4.level": (_integer_parser(1, 17), 9),
     "compression.zstd.level": (_integer_parser(-131072, 22), 3),
@@ -179,7 +182,7 @@ _INERT_SETTINGS: dict[str, tuple[Parser, object]] = {
     "unclean.leader.election.enable": (_FLAG, "false"),
 }
 _PARSERS = {name: equivalent.parse for name, equivalent in _EQUIVALENTS.items()}
-_PARSERS |= {name: parse for name, (parse, _) in _INERT_SETTINGS.items()}
+_PARSERS |= {name: parse for name, (parse, _) in _OTHER_SETTINGS.items()}
 
 
 def _find_parser(name: str) -> Parser:
@@ -194,6 +197,12 @@ def _parse_value(name: str, text: str) -> Any:
         return _find_parser(name)(text.strip())
     except ValueError as error:
         raise KafkaError(Code.INVALID_CONFIG, f"{name} must be {error}, not {short_repr(text)}") from error
+
+
+def _deadline_us(values: Mapping[str, str]) -> int | None:
+    """Return the `max.compaction.lag.ms` among Kafka's values in microseconds, or None if there is no limit."""
+    text = values.get(_MAX_LAG, "").strip()
+    return int(text) * 1000 if re.fullmatch(r"\+?[0-9]{1,19}", text) and 0 < int(text) <= _FOREVER_MS else None
 
 
 def requires_keys(config: TopicConfig) -> bool:
@@ -211,14 +220,29 @@ class KafkaConfigs:
         self._default = default
         stored_values = dict(config.kafka_settings)
         # `_values` omits the settings that have their defaults.
-        self._values = {name: text for name, text in stored_values.items() if name in _INERT_SETTINGS}
+        self._values = {name: text for name, text in stored_values.items() if name in _OTHER_SETTINGS}
         # cleanup.policy comes first in this loop, because the retention values depend on it.
         for name, equivalent in _EQUIVALENTS.items():
             if name in stored_values and self._is_in_effect(name, stored_values[name]):
                 self._values[name] = stored_values[name]
             elif (current_text := str(equivalent.show(config))) != str(equivalent.show(self._effective_defaults())):
                 self._values[name] = current_text
+        self._correct_deadline()
         self._initial_values = dict(self._values)
+
+    def _correct_deadline(self) -> None:
+        """Report the deadline that is in effect, so that a client which sets the stored one again applies it.
+
+        They differ if the history was changed through jjq, or if an earlier release only stored the deadline.
+        """
+        config = self._config
+        deadline_us = _deadline_us(self._values)
+        if deadline_us is None or deadline_us == config.history_us:
+            return
+        if config.history_us is not None:
+            self._values[_MAX_LAG] = str(_milliseconds(config.history_us))
+        elif config.key or config.cleanup_policy == "compact" or self._misses_deadline():
+            del self._values[_MAX_LAG]
 
     def _effective_defaults(self) -> TopicConfig:
         """Return the default settings, with the segment age that this topic's retention implies."""
@@ -234,9 +258,9 @@ class KafkaConfigs:
                 expires = config.retention_us is not None or config.retention_bytes is not None
                 # A policy without `delete` no longer describes a topic that has a retention limit.
                 return value == config.cleanup_policy and ("delete" in _split_list(text) or not expires)
-            # Apply the value to a copy and compare. The copy has the policy `delete`, which allows retention settings.
-            changed_config = replace(config, cleanup_policy="delete").changed({equivalent.setting: value})
-            return equivalent.show(changed_config) == equivalent.show(config)
+            # Apply the value to a copy and compare. The copy has no key or history, so it allows retention settings.
+            plain_config = replace(config, cleanup_policy="delete", history_us=None, key=None, sequence_by=None)
+            return equivalent.show(plain_config.changed({equivalent.setting: value})) == equivalent.show(plain_config)
         # The stored text is invalid, so it was not written through Kafka's protocol.
         except (KafkaError, ValueError):
             return False
@@ -253,7 +277,7 @@ class KafkaConfigs:
     def describe(self) -> list[tuple[str, str, bool]]:
         """Return each Kafka setting's name, its value, and whether that value is the default."""
         defaults = {name: equivalent.show(self._effective_defaults()) for name, equivalent in _EQUIVALENTS.items()}
-        defaults |= {name: value for name, (_, value) in _INERT_SETTINGS.items() if value is not None}
+        defaults |= {name: value for name, (_, value) in _OTHER_SETTINGS.items() if value is not None}
         defaults["compression.type"] = "producer"
         if self._config.history_us:
             defaults["delete.retention.ms"] = self._config.delete_retention_us // 1000
@@ -286,17 +310,11 @@ class KafkaConfigs:
         for name, text in values.items():
             self.alter(name, SET, text)
 
-    def history(self, default: str) -> timedelta:
-        """The history of a new compacted topic, which is no shorter than its settings promise to keep records."""
-        minimums_us = (
-            int(self._values.get(name, 0)) * 1000 for name in ("delete.retention.ms", "min.compaction.lag.ms")
-        )
-        return timedelta(microseconds=min(MAX_INT, max(parse_duration(default, "history") or 0, *minimums_us)))
-
-    def changes(self) -> dict[str, Any]:
+    def changes(self, default_history: str | None = None, *, is_new: bool = False) -> dict[str, Any]:
         """Return the jjq topic settings that put the altered Kafka values into effect.
 
         The result also stores the Kafka values under `kafka_settings`. Any finite flush limit becomes `sync=always`.
+        A compacted topic gets `default_history` if it is new and has no deadline, or if it loses its deadline.
         """
         changed_names = {name for name in _PARSERS if self._values.get(name) != self._initial_values.get(name)}
         if _POLICY in changed_names:
@@ -306,20 +324,57 @@ class KafkaConfigs:
             for name in changed_names & {*_EQUIVALENTS}
         }
         stored_values = {name: self._values.get(name) for name in changed_names}
-        # A topic without a key has a history only while it is compacted, so a new policy suspends or restores it.
-        if not self._config.key and settings.get("cleanup_policy") not in (None, self._config.cleanup_policy):
-            settings["history"], stored_values[_SUSPENDED_HISTORY] = self._history_after_policy_change()
+        if not changed_names.isdisjoint((_MIN_LAG, _MAX_LAG, *_RETENTION)):
+            self._check_deadline()
+        policy = settings.get("cleanup_policy", self._config.cleanup_policy)
+        if is_new or _MAX_LAG in changed_names or policy != self._config.cleanup_policy:
+            history_us = self._history_after_change(policy, default_history, is_new)
+            # A topic without a key has a history only while it is compacted. Any other policy suspends it.
+            if self._config.key or policy == "compact":
+                settings["history"] = None if history_us is None else timedelta(microseconds=history_us)
+                stored_values[_SUSPENDED_HISTORY] = None
+            else:
+                settings["history"] = None
+                stored_values[_SUSPENDED_HISTORY] = None if history_us is None or is_new else str(history_us)
         flushes = any(int(self._values.get(name, _LONG_MAX)) < _LONG_MAX for name in changed_names.intersection(_FLUSH))
         if flushes and not self._config.ephemeral:
             settings["sync"] = "always"
         return settings | {"kafka_settings": stored_values} if changed_names else {}
 
-    def _history_after_policy_change(self) -> tuple[timedelta | None, str | None]:
-        """Return the history to apply after a change of cleanup.policy, and the history to save for later.
+    def _check_deadline(self) -> None:
+        """Refuse a `max.compaction.lag.ms` that conflicts with the minimum, as Kafka does, or that jjq cannot keep."""
+        min_lag = int(self._values.get(_MIN_LAG, 0))
+        max_lag = int(self._values.get(_MAX_LAG, _LONG_MAX))
+        if min_lag > max_lag:
+            raise KafkaError(Code.INVALID_CONFIG, f"{_MIN_LAG} ({min_lag}) must not exceed {_MAX_LAG} ({max_lag})")
+        if self._misses_deadline():
+            raise KafkaError(
+                Code.INVALID_CONFIG,
+                f"with both policies, only retention removes old values, so {_MAX_LAG}={max_lag} cannot be kept; set "
+                f"{_POLICY}=compact, set retention.ms to at most {max_lag}, or leave {_MAX_LAG} out",
+            )
 
-        A topic's history is suspended while the policy is not `compact` alone.
-        """
-        if self._config.cleanup_policy == "compact":
-            return None, str(self._config.history_us) if self._config.history_us else None
-        text = dict(self._config.kafka_settings).get(_SUSPENDED_HISTORY, "")
-        return timedelta(microseconds=int(text)) if re.fullmatch("[0-9]{1,19}", text) else None, None
+    def _misses_deadline(self) -> bool:
+        """Whether the topic asks for compaction by a deadline, but can have no history and has a longer retention."""
+        deadline_us = _deadline_us(self._values)
+        policies = set(_split_list(self._values.get(_POLICY, "")))
+        if deadline_us is None or self._config.key or policies != {"compact", "delete"}:
+            return False
+        retention = self._convert_value("retention.ms", self._values.get("retention.ms"))
+        return retention is None or retention > timedelta(microseconds=deadline_us)
+
+    def _history_after_change(self, policy: str, default_history: str | None, is_new: bool) -> int | None:
+        """Return the history that the topic has after the change, or that it would have if it were compacted."""
+        if (deadline_us := _deadline_us(self._values)) is not None:
+            return deadline_us
+        suspended_text = dict(self._config.kafka_settings).get(_SUSPENDED_HISTORY, "")
+        suspended_us = int(suspended_text) if re.fullmatch("[0-9]{1,19}", suspended_text) else None
+        history_us = self._config.history_us or suspended_us
+        was_deadline = history_us is not None and history_us == _deadline_us(dict(self._config.kafka_settings))
+        if not (is_new or was_deadline):
+            return history_us
+        if default_history is None or policy != "compact":
+            return None
+        # The default is no shorter than the topic's settings promise to keep records.
+        minimums_us = (int(self._values.get(name, 0)) * 1000 for name in ("delete.retention.ms", _MIN_LAG))
+        return min(MAX_INT, max(parse_duration(default_history, "history") or 0, *minimums_us))

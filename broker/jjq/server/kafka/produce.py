@@ -22,6 +22,7 @@ from jjq.base.blocking import WouldBlock, before_blocking, without_blocking
 from jjq.base.clock import LATEST_US
 from jjq.columns.headers import headers_size
 from jjq.errors import JjqError, RecordTooLarge
+from jjq.format.kafka_routing import KAFKA_ROUTED
 from jjq.format.requests import Append
 from jjq.format.sequences import ID_BITS, REMEMBERED_BATCHES, ProducerSequence, StaleEpoch, UnknownProducer
 from jjq.server.auth.guard import PERMISSION_FOR
@@ -44,7 +45,7 @@ from jjq.server.kafka.state import Client, FailedBatches, check_partition
 from jjq.server.kafka.transactions import buffering, coordinator
 from jjq.server.kafka.writer import OnWritten
 from jjq.server.memory import Reservation
-from jjq.server.operations.internals import internals, store_time_us
+from jjq.server.operations.internals import internals, mark_kafka_routed, store_time_us
 from jjq.server.operations.limits import check_limit
 from jjq.server.workers import LARGE_WRITE_BYTES
 
@@ -326,14 +327,14 @@ class ProduceGroup:
         """
         now = store_time_us(self._client.state.store)
         try:
-            return topic, _build_append(topic, partition, batch, now)
+            return topic, _accept_batch(topic, partition, batch, now)
         except (JjqError, KafkaError):
             self._client.state.forget_topic(topic.name)
             current_topic = self._client.state.topic(topic.name)
             if (current_topic.id, current_topic.config) == (topic.id, topic.config):
                 raise
         check_partition(partition, range(current_topic.partitions))
-        return current_topic, _build_append(current_topic, partition, batch, now)
+        return current_topic, _accept_batch(current_topic, partition, batch, now)
 
     def write(self, *, may_block: bool = True) -> None:
         """Append the batches, or add them to their transaction.
@@ -537,6 +538,19 @@ def _check_sizes(batch: DecodedBatch, limit: int) -> None:
             check_limit(f"record {index}", size, limit, "max_record_bytes")
         except RecordTooLarge as error:
             raise KafkaError(Code.MESSAGE_TOO_LARGE, error.message, index) from error
+
+
+def _accept_batch(topic: Topic, partition: int, batch: DecodedBatch, now: int) -> Append:
+    """Build a batch's append. Before a topic gets its first key, store that Kafka's producers route its keys."""
+    request = _build_append(topic, partition, batch, now)
+    if KAFKA_ROUTED in topic.row.config or topic.key or topic.config.ephemeral:
+        return request
+    keys = batch.records.keys
+    null_count = keys.count(None) if isinstance(keys, list) else keys.null_count
+    if null_count < len(keys):
+        before_blocking()
+        mark_kafka_routed(topic)
+    return request
 
 
 def _build_append(topic: Topic, partition: int, batch: DecodedBatch, now: int) -> Append:

@@ -161,11 +161,9 @@ def create_topics(client: Client, request: Request) -> Reply:
             _check_partition_count(partitions)
             new_configs = _kafka_configs(client)
             new_configs.replace({setting.name: setting.value for setting in new_topic.configs})
-            settings = configs.DEFAULTS | new_configs.changes()
+            settings = configs.DEFAULTS | new_configs.changes(client.state.settings.compact_history, is_new=True)
             if factor > 1:
                 settings.setdefault("kafka_settings", {})[replicas.FACTOR] = str(factor)
-            if settings.get("cleanup_policy") == "compact" and (history := client.state.settings.compact_history):
-                settings["history"] = new_configs.history(history)
             # This call only validates the settings.
             TopicConfig().changed(settings)
             if internals(store).lineages([new_topic.name]):
@@ -281,11 +279,11 @@ def alter_configs(client: Client, request: Request) -> Reply:
             else:
                 for setting in resource.configs:
                     new_configs.alter(setting.name, setting.config_operation, setting.value)
-            settings = new_configs.changes()
+            settings = new_configs.changes(client.state.settings.compact_history)
             check_keyed_retention(resource.resource_name, config.changed(settings), [config])  # also for validate_only
             if settings and not request.body.validate_only:
                 store.alter_topic(resource.resource_name, **settings)
-                suspends_history = config.history_us and settings.get("history", True) is None
+                suspends_history = config.history_us and not config.key and settings.get("cleanup_policy") == "delete"
                 if suspends_history:
                     log.warning(
                         "the history of topic %r is suspended until its cleanup.policy is 'compact' again; only "

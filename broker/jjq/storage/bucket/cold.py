@@ -11,6 +11,7 @@ import uuid
 from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
+from jjq.base.checks import MAX_INT
 from jjq.base.clock import MINUTE_US, parse_duration
 from jjq.catalog.base import Catalog
 from jjq.catalog.meta_keys import Meta
@@ -231,9 +232,15 @@ class ColdStore:
         except ObjectStoreUnavailable as error:
             return error.message
 
-    def collect(self, before: int, *, sidecars: bool = False) -> int:
-        """Deletes some objects that have been dead since `before`, if this store owns them. Returns their number."""
-        keys = self._catalog.uploads.dead_keys(before, COLLECTED_AT_ONCE)
+    def collect(self, before: int, *, sidecars: bool = False, only: Callable[[str], bool] | None = None) -> int:
+        """Deletes some objects that have been dead since `before`, if this store owns them. Returns their number.
+
+        With `only`, it deletes all the objects whose keys that accepts, and no others.
+        """
+        if only is None:
+            keys = self._catalog.uploads.dead_keys(before, COLLECTED_AT_ONCE)
+        else:
+            keys = list(filter(only, self._catalog.uploads.dead_keys(before, MAX_INT)))
         if not keys or self.ownership_problem(renew=True):
             return 0
         objects = self.objects()

@@ -47,10 +47,14 @@ _DECODED_ROWS = 256  # at a time, since a page may end early
 
 
 class DeletedKeys(Body):
-    """Each key is an object with the key columns, or their values. Without a schema, it is a record key."""
+    """Each key is an object with the key columns, or their values. Without a schema, it is a record key.
+
+    `partition` is needed for the keys that Kafka's producers have written to a compacted topic.
+    """
 
     keys: Annotated[list[Any], Meta(min_length=1)]
     atomic: bool = False
+    partition: int | None = None
 
 
 @table.operation(
@@ -213,4 +217,4 @@ def _push_deletes(request: Request, data: bytes) -> Positions:
         else:
             keys.append(key if type(key) is int else decode_bytes(key, f"key {i}"))
         request.check_record_size(estimate_bytes(keys[-1] or b""))
-    return topic.delete_many(keys, atomic=body.get("atomic", False))
+    return topic.delete_many(keys, partition=body.get("partition"), atomic=body.get("atomic", False))

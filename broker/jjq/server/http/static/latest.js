@@ -45,7 +45,8 @@ export function latestTab(topic, session) {
     const keys = [key ? Object.fromEntries(names.map((name) => [name, record.value[name]])) : record.key];
     const effect = `The row leaves the table. Its history stays${topic.config.history_us ? " until it expires" : ""}.`;
     return dangerButton("Delete", `key ${jsonText(record.key)}`, effect, async () => {
-      await request("POST", apiPath("topics", topic.name, "deletes"), { keys });
+      // Another producer's hash may have chosen the row's partition.
+      await request("POST", apiPath("topics", topic.name, "deletes"), { keys, partition: record.partition });
       notify("Key deleted.");
       load();
     });

@@ -1,0 +1,61 @@
+"""The upgrade steps for `vacuum` and for Kafka's compacted topics, on a store that release 0.17.0 wrote."""
+
+import pytest
+
+import jjq
+from jjq.server.kafka.configs import SET
+from tests.compat.harness import V0_17
+from tests.support.kafka import batch, kafka_serving
+from tests.support.kafka_admin import Admin
+from tests.support.tables import files_with
+
+MAX_LAG = "max.compaction.lag.ms"
+PROGRAM = """
+import sys, jjq
+with jjq.open(sys.argv[1], maintenance=False) as store:
+    for name, key in (("keyed", "id"), ("plain", None)):
+        topic = store.create_topic(name, schema={"id": int, "name": str}, key=key, compression=None)
+        topic.push_many([{"id": 1, "name": "<ann>"}, {"id": 2, "name": "<bob>"}])
+        store.delete_rows(name, "id = 1")
+    store.create_subscriber("keyed", "report").close()
+    # These are the settings that the release's broker stored for a Kafka client.
+    settings = {"cleanup.policy": "compact", "max.compaction.lag.ms": "5000"}
+    store.create_topic("users", partitions=2, cleanup_policy="compact", timestamps="producer", kafka_settings=settings)
+"""
+
+
+@pytest.fixture
+def path(tmp_path):
+    V0_17.python("-c", PROGRAM, tmp_path / "store")
+    return tmp_path / "store"
+
+
+def test_vacuum_erases_once_the_subscriber_has_caught_up(path):
+    with jjq.open(path, maintenance=False) as store:
+        store.vacuum("plain", 0)
+        with pytest.raises(jjq.TopicInUse):
+            store.vacuum("keyed", 0)
+        with store.subscriber("report") as subscriber:
+            subscriber.seek("latest")
+        store.vacuum("keyed", 0)
+        assert store.topic("keyed").table()["id"].to_pylist() == [2]
+        assert store.topic("plain").read().read_all()["id"].to_pylist() == [2]
+    assert files_with(path, b"<ann>") == []
+
+
+def test_compacted_topic_gets_its_deadline_and_refuses_the_hash(path):
+    with kafka_serving(path) as broker:
+        wire = broker.wire()
+        admin = Admin(wire)
+        topic = broker.store.topic("users")
+        assert topic.config.history_us is None
+        assert MAX_LAG not in admin.overrides("users")
+        assert admin.alter("users", (MAX_LAG, SET, "5000")) == 0
+        assert broker.store.topic("users").config.history_us == 5_000_000
+
+        wire.produce("users", batch([b"ann"], keys=[b"1"]), 1)
+        with pytest.raises(jjq.InvalidArgument):
+            topic.delete("1")
+        (row,) = topic.read(metadata=["_key", "_partition"]).read_all().to_pylist()
+        topic.delete(row["_key"], partition=row["_partition"])
+        assert len(topic.read(latest_by_key=True).read_all()) == 0

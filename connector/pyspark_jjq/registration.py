@@ -51,7 +51,7 @@ def register(spark: SparkSession) -> None:
 
     The source also runs with `PYSPARK_PYTHON` from then on. Otherwise, Spark searches for it once, with
     `PYSPARK_DRIVER_PYTHON`, and runs that program on executors too. `register_catalog` does all this, but on Spark
-    Connect it only wraps the writer.
+    Connect it only wraps the writers.
     """
     require_spark_4()
     _wrap_stream_writer(spark)
@@ -75,6 +75,14 @@ def _wrap_stream_writer(spark: SparkSession) -> None:
     from pyspark_jjq.stream_partitioning import wrap_stream_writer
 
     wrap_stream_writer(is_connect=is_remote(spark))
+
+
+def _wrap_merge_writer(spark: SparkSession) -> None:
+    from pyspark_jjq.merge_evolution import wrap_merge_writer
+    from pyspark_jjq.versions import SPARK
+
+    if is_remote(spark) or SPARK < (4, 3):  # a Spark Connect server may be older than its client
+        wrap_merge_writer(is_connect=is_remote(spark))
 
 
 def _start_adapter(spark: SparkSession) -> None:
@@ -247,6 +255,7 @@ def register_catalog(spark: SparkSession, name: str = "jjq", **options: Unpack[C
             f"on Spark Connect, catalog {name!r} keeps the options that it has; choose another name, or start a new session"
         )
     _wrap_stream_writer(spark)
+    _wrap_merge_writer(spark)
     if not is_connect:
         _start_adapter(spark)
     for key in old_settings.keys() - settings.keys():

@@ -17,12 +17,13 @@ from pyspark.sql.pandas.types import from_arrow_type
 from pyspark.sql.types import ArrayType, DataType, MapType, StringType, StructField, StructType, UserDefinedType
 
 from jjq import SchemaMismatch
+from jjq.integration import SPARK_DETAILS
 from pyspark_jjq import versions
 
 log = logging.getLogger("jjq.spark")
 
 TIMESTAMP_TYPES = {"producer": 0, "broker": 1}  # Kafka's codes for CreateTime and LogAppendTime
-DETAILS = b"jjq.spark"  # JSON with any of "type", "collation", "udt" and "metadata"
+DETAILS = SPARK_DETAILS
 # Column metadata that describes one query or table rather than the data.
 _TRANSIENT_KEYS = (
     "jjq.options",
@@ -157,13 +158,3 @@ def _child_fields(kind: pa.DataType) -> dict[str, pa.Field]:
     if pa.types.is_struct(kind):
         return {child.name.lower(): child for child in kind}
     return {"": kind.field(0)} if kind.num_fields else {}
-
-
-def inexact_type(field: pa.Field) -> str | None:
-    """Describe a type, at any depth of a field, whose equal values can have different bytes."""
-    details = _spark_details(field)
-    if details.get("collation", "UTF8_BINARY") != "UTF8_BINARY":
-        return f"the collation {details['collation']}"
-    if details.get("type") == "variant":
-        return "the type variant"
-    return next(filter(None, map(inexact_type, _child_fields(field.type).values())), None)

@@ -86,17 +86,15 @@ WRITES = [insert_into, save_as_table, save_as_wider_table, save_format, save_wit
 
 @pytest.mark.embedded
 @pytest.mark.parametrize("start", WRITES)
-def test_unknown_partitioning_refuses_the_dynamic_option_and_warns_of_a_dynamic_session(store, start, caplog):
+def test_unknown_partitioning_refuses_the_dynamic_option_and_a_dynamic_session(store, start, caplog):
     micro_batch(sink(store), [days(10, 20, 30, 40)])
     with pytest.raises(jjq.InvalidArgument):
         start(store, days(11, 21, 31, 41), partitionOverwriteMode="dynamic")()
+    with pytest.raises(jjq.InvalidArgument):
+        start(store, days(21))()
     assert ids(store) == [10, 20, 30, 40]
     assert draft_count(store) == 0
     assert not caplog.records
-
-    start(store, days(21))()
-    assert ids(store) == [21]
-    assert caplog.text.count(PARTITIONED_BY) == 1
 
 
 @pytest.mark.embedded
@@ -222,15 +220,32 @@ def hours_of(day, zone):
 @pytest.mark.parametrize(
     "session", [{"time_zone": "Europe/Berlin"}, {"properties": {"spark.sql.session.timeZone": "+01:00"}}]
 )
-def test_load_that_erases_another_local_day_warns(store, session, caplog):
+def test_load_that_would_erase_another_local_day_is_refused(store, session, caplog):
     source = sink(store, partitionedBy="days(ts)", partitionOverwriteMode="dynamic")
     for day in (1, 1, 5):
         save(source, hours_of(day, "Europe/Berlin"), overwrite=True, source="elsewhere", **session)
+    stored_rows = store.topic("t").read().read_all()
+    with pytest.raises(jjq.InvalidArgument, match="2026-03-01"):
+        save(source, hours_of(2, "Europe/Berlin"), overwrite=True, source="elsewhere", task=LATE_TASK, **session)
+    assert store.topic("t").read().read_all() == stored_rows
+    assert draft_count(store) == 0
+
+    local_day = "ts >= TIMESTAMP '2026-03-02 00:00:00+01:00' AND ts < TIMESTAMP '2026-03-03 00:00:00+01:00'"
+    save(sink(store, replaceWhere=local_day), hours_of(2, "Europe/Berlin"), overwrite=True, source="elsewhere")
+    assert len(store.topic("t").read().read_all()) == 3 * 24
+    save(source, hours_of(2, "UTC").slice(0, 1), overwrite=True, source="elsewhere", time_zone="Z")
+    assert len(store.topic("t").read().read_all()) == 2 * 24 + 2
     assert not caplog.records
-    save(source, hours_of(2, "Europe/Berlin"), overwrite=True, source="elsewhere", **session)
-    [warning] = caplog.messages
-    assert "2026-03-01" in warning
-    assert "UTC" in warning
+
+
+@pytest.mark.embedded
+def test_repeated_load_of_a_local_day_is_skipped_instead_of_refused(store):
+    options = {"partitionedBy": "days(ts)", "partitionOverwriteMode": "dynamic"}
+    source = sink(store, writerId="load", batchId=0, **options)
+    save(source, hours_of(2, "Europe/Berlin"), overwrite=True, source="elsewhere", time_zone="Europe/Berlin")
+    save(sink(store), hours_of(1, "Europe/Berlin"))
+    save(source, hours_of(2, "Europe/Berlin"), overwrite=True, source="elsewhere", time_zone="Europe/Berlin")
+    assert len(store.topic("t").read().read_all()) == 2 * 24
 
 
 @pytest.mark.embedded

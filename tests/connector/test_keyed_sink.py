@@ -4,7 +4,7 @@ import pyarrow as pa
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from pyspark.sql.types import StringType, StructField, StructType, VariantType
+from pyspark.sql.types import StringType, StructField, StructType
 
 import jjq
 from jjq.plans import deletes
@@ -227,16 +227,9 @@ def test_an_unusable_sequence_column_is_refused(store, options):
 
 @pytest.mark.embedded
 @pytest.mark.parametrize(
-    ("kind", "option", "warnings"),
-    [
-        (StringType("UTF8_LCASE"), "key", 1),
-        (StringType("UTF8_LCASE"), "keyColumn", 1),
-        (StructType([StructField("part", StringType("UNICODE_CI"))]), "key", 1),
-        (VariantType(), "key", 1),
-        (StringType(), "key", 0),
-    ],
+    ("kind", "option", "warnings"), [(StringType("UTF8_LCASE"), "keyColumn", 1), (StringType(), "key", 0)]
 )
-def test_a_key_that_spark_does_not_compare_as_bytes_gets_a_warning(store, caplog, kind, option, warnings):
+def test_a_record_key_that_spark_does_not_compare_as_bytes_gets_a_warning(store, caplog, kind, option, warnings):
     schema = StructType([StructField("login", kind), StructField("note", StringType("UTF8_LCASE"))])
     for _ in range(2):
         sink(store, **{option: "login"}).writer(schema, False)

@@ -9,11 +9,8 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.base.clock import now_us
-from jjq.config import DAY_US
 from jjq.integration import headers_array, run_payload, translate, using_cluster
 from jjq.plans import changed_slices, segment_reuse
-from tests.support.cold import maintain_at
 from tests.support.kept_segments import METADATA, add_segment, contents, day, load
 from tests.support.kept_segments import start as start_edits
 from tests.support.stores import assert_intact
@@ -215,7 +212,7 @@ def test_a_write_during_the_job_has_the_outcome_that_it_has_in_a_loop(store, clu
 
 
 @pytest.mark.parametrize("is_cancelled", [False, True])
-def test_maintenance_removes_the_files_of_lost_attempts(tmp_path, monkeypatch, is_cancelled):
+def test_files_of_lost_attempts_are_removed_when_the_statement_ends(tmp_path, monkeypatch, is_cancelled):
     def run_job(payloads):
         replies = cluster(payloads)
         if is_cancelled:
@@ -231,8 +228,7 @@ def test_maintenance_removes_the_files_of_lost_attempts(tmp_path, monkeypatch, i
             store.delete_rows("t", "n > 0")
         assert len(cluster.replies) == 12
         store.erase_replaced("t")
-        for days in (8, 9):
-            maintain_at(tmp_path, now_us() + days * DAY_US)
+        store.maintain(grace_us=0)
         assert len(contents(store)) == (1800 if is_cancelled else 6)
         segment_count = sum(bool(segment.rows) for segment in store.topic("t").segments())
         assert len(list(tmp_path.rglob("*.arrow"))) == segment_count

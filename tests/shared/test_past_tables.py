@@ -29,8 +29,8 @@ def sizes(topic, moment):
 def test_a_large_push_counts_from_the_end_of_its_upload(topic):
     persist, moments = PostgresSink.persist, []
 
-    def upload(sink, files):
-        persisted = persist(sink, files)
+    def upload(*arguments):
+        persisted = persist(*arguments)
         moments.append(datetime.now(UTC))
         return persisted
 

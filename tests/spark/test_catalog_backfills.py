@@ -42,23 +42,21 @@ def test_overwrites_give_the_same_rows_on_connect(tmp_path, catalog_jar):
     assert {check.__name__ for check in CHECKS} <= set(output.split())
 
 
-def test_local_days_get_a_warning_until_a_date_column_partitions_them(session, store, jjq_warnings):
+def test_load_of_a_local_day_is_refused_until_it_has_a_condition(session, store, jjq_warnings):
     def hours_of(day):
         return session.sql(f"SELECT make_timestamp(2026, 3, {day}, int(id), 30, 0) AS ts FROM range(24)")
 
     session.conf.set("spark.sql.session.timeZone", "Europe/Berlin")
     hours_of(1).writeTo("jjq.t").partitionedBy(functions.partitioning.days("ts")).create()
-    [version] = store.topic("t").versions(1)
-    hours_of(2).writeTo("jjq.t").overwritePartitions()
-    wait_until(jjq_warnings)
-    [warning] = jjq_warnings()
-    assert "2026-03-01" in warning
+    with pytest.raises(Exception, match="2026-03-01"):
+        hours_of(2).writeTo("jjq.t").overwritePartitions()
+    assert len(stored(store, "t")) == 24
 
-    store.restore_topic("t", version=version.version)
-    session.sql("CREATE OR REPLACE TABLE jjq.t PARTITIONED BY (day) AS SELECT *, to_date(ts) AS day FROM jjq.t")
-    hours_of(2).selectExpr("*", "to_date(ts) AS day").writeTo("jjq.t").overwritePartitions()
+    hours_of(2).createOrReplaceTempView("new_rows")
+    for _ in range(2):
+        session.sql("INSERT INTO jjq.t REPLACE WHERE ts >= '2026-03-02' AND ts < '2026-03-03' SELECT * FROM new_rows")
     assert len(stored(store, "t")) == 48
-    assert [line for line in jjq_warnings() if "UTC" in line] == [warning]
+    assert jjq_warnings() == []
 
 
 @pytest.mark.sampled(1)

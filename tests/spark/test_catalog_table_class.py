@@ -141,11 +141,15 @@ def test_loop_of_the_guide_applies_each_concurrent_merge_once(spark, store, name
     assert sorted(stored(store, name)[0][1]) == sorted("Ann123456")
 
 
-def test_user_metadata_of_the_session_is_warned_of_once(spark, store, configure, jjq_warnings):
+@either_table
+def test_history_has_the_user_metadata_of_the_option_or_the_session(spark, store, configure, name):
     configure("spark.databricks.delta.commitInfo.userMetadata", "load 7")
-    spark.sql("DELETE FROM jjq.log WHERE id = 1")
-    spark.sql("INSERT INTO jjq.log VALUES (4, 'Di')")
-    assert sum("userMetadata" in line for line in jjq_warnings()) == 1
+    spark.sql(f"DELETE FROM jjq.{name} WHERE id = 1")
+    spark.sql(f"UPDATE jjq.{name} SET name = 'Bo' WHERE id = 2")
+    spark.sql(f"INSERT INTO jjq.{name} VALUES (4, 'Di')")
+    spark.sql("SELECT 5L id, 'Ed' name").writeTo(f"jjq.{name}").option("userMetadata", "load 8").append()
+    history = Table.forName(spark, f"jjq.{name}").history(5).collect()
+    assert [version.userMetadata for version in history] == ["load 8", "load 7", "load 7", "load 7", None]
 
 
 @either_table
@@ -393,8 +397,21 @@ def test_optimize_merges_files_and_other_maintenance_warns_once(spark, store, jj
     for _ in range(2):
         table.optimize().executeZOrderBy("n")
         table.vacuum(168)
-    assert len(jjq_warnings()) == 2
+    assert len(jjq_warnings()) == 1
     assert stored(store, "t") == [(number,) for number in range(43)]
+
+
+@pytest.mark.parametrize("name", ["users", "log"])
+def test_vacuum_applies_its_period(spark, store, name):
+    table = Table.forName(spark, f"jjq.{name}")
+    version = store.topic(name).versions()[0].version
+    table.delete("id = 1")
+    table.vacuum(168)
+    assert 1 in store.topic(name).read(version=version).read_all()["id"].to_pylist()
+    table.vacuum(0)
+    with pytest.raises(jjq.DataLoss):
+        store.topic(name).read(version=version).read_all()
+    assert sorted(row.id for row in table.toDF().collect()) == [2, 3]
 
 
 def test_unsupported_calls_and_bad_arguments_change_nothing(spark, store):

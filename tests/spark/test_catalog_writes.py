@@ -222,7 +222,10 @@ def test_dynamic_overwrite_replaces_utc_periods_in_any_time_zone(spark, store, t
     values = ", ".join(f"({index}, TIMESTAMP '{time}:00Z')" for index, time in enumerate(times, 1))
     session.sql(f"CREATE TABLE jjq.t PARTITIONED BY ({transform}(ts)) AS SELECT * FROM VALUES {values} v(id, ts)")
     assert f"PARTITIONED BY ({shown}(ts))" in session.sql("SHOW CREATE TABLE jjq.t").first()[0]
-    session.sql("INSERT OVERWRITE jjq.t VALUES (9, TIMESTAMP '2024-01-01 00:00:00Z')")
+    overwrite = "INSERT OVERWRITE jjq.t VALUES (9, TIMESTAMP '2024-01-01 00:00:00Z')"
+    refused(session, overwrite)  # the period of UTC reaches into the next local one
+    session.conf.set("spark.sql.session.timeZone", "UTC")
+    session.sql(overwrite)
     assert [row[0] for row in stored(store, "t")] == [*kept_ids, 9]
 
 

@@ -42,9 +42,9 @@ def paused(store, start=None):
     """Pauses the first upload of `start`, by default a maintenance run, until the block ends. Yields its future."""
     bucket, reached, resume = store.context.storage.bucket, threading.Event(), threading.Event()
 
-    def upload(keys):
+    def upload(*arguments):
         del bucket.upload
-        bucket.upload(keys)
+        bucket.upload(*arguments)
         reached.set()
         resume.wait()
 

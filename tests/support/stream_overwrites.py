@@ -112,18 +112,24 @@ def table_without_partitions_takes_every_overwrite(streams):
 
     streams.spark.conf.set(SESSION_MODE, "static")
     writer = streams.spark.readStream.table("jjq.log").writeStream.trigger(availableNow=True)
+    writer = writer.option("retention", "1 hour")
     writer.toTable("jjq.named", checkpointLocation=str(streams.directory / "named")).awaitTermination()
+    assert streams.store.topic("named").config.retention_us == 3_600_000_000
     streams.check_each("named", [streams.new_rows().writeTo("jjq.named").overwritePartitions], [NEW_BOB])
 
 
-def unknown_partitioning_refuses_only_explicit_dynamic_overwrites(streams):
+def unknown_partitioning_refuses_dynamic_overwrites(streams):
     spark = streams.spark
     rows = streams.new_rows()
     writer = streams.writer("t").format("jjq").partitionBy("name")
     type(writer).start.__wrapped__(writer, streams.store.location).awaitTermination()  # as without `register`
     refused_writes = {
         "static": [rows.writeTo("jjq.t").overwritePartitions],
-        "dynamic": streams.overwrites("t", partitionOverwriteMode="dynamic"),
+        "dynamic": [
+            *streams.overwrites("t"),
+            *streams.overwrites("t", partitionOverwriteMode="dynamic"),
+            lambda: spark.sql("INSERT OVERWRITE jjq.t VALUES (4, 'Bob')"),
+        ],
     }
     for mode, writes in refused_writes.items():
         spark.conf.set(SESSION_MODE, mode)
@@ -134,7 +140,6 @@ def unknown_partitioning_refuses_only_explicit_dynamic_overwrites(streams):
 
     streams.check_each("t", streams.overwrites("t", partitionedBy="name"), [ANN, CY, NEW_BOB])
     full_overwrites = [
-        lambda: rows.write.insertInto("jjq.t", overwrite=True),
         lambda: rows.write.mode("overwrite").option("partitionOverwriteMode", "static").insertInto("jjq.t"),
         lambda: rows.writeTo("jjq.t").overwrite(functions.lit(True)),
         lambda: spark.sql("INSERT INTO jjq.t REPLACE WHERE true VALUES (4, 'Bob')"),
@@ -152,5 +157,5 @@ CHECKS = {
     backfill_is_refused_after_to_table_has_gained_a_column: 1,  # for the ignored partitionBy
     ignored_static_option_warns_and_its_advice_replaces_all_rows: 1,
     table_without_partitions_takes_every_overwrite: 7,  # lost timestamps, streamed rows, and each explicit request
-    unknown_partitioning_refuses_only_explicit_dynamic_overwrites: 2,  # for the plain insertInto, and the last write
+    unknown_partitioning_refuses_dynamic_overwrites: 1,  # for the last write
 }

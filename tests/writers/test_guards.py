@@ -125,17 +125,24 @@ def test_a_rewrite_undoes_no_later_change(store, overwrite, key, change, precond
 
 
 @pytest.mark.parametrize("write", ["overwrite", "restore"])
-@pytest.mark.parametrize("trimmed", [0, 1])
-def test_a_saved_read_point_warns_that_it_cannot_detect_a_trim(store, caplog, write, trimmed):
+def test_a_saved_read_point_detects_only_a_later_trim(store, write):
+    def write_at(saved_point):
+        if write == "overwrite":
+            store.overwrite_topic("t", rows, read_at=jjq.ReadPoint.from_json(saved_point))
+        else:
+            store.restore_topic("t", jjq.ReadPoint.from_json(saved_point))
+
     topic = create(store)
     topic.push_many([{"id": 1, "day": 1}, {"id": 2, "day": 1}])
-    point, rows = jjq.ReadPoint.from_json(jjq.ReadPoint.of(topic).to_json()), topic.read().read_all()
-    topic.trim({0: trimmed})
-    if write == "overwrite":
-        store.overwrite_topic("t", rows, read_at=point)
-    else:
-        store.restore_topic("t", point)
-    assert sum("from_json" in message for message in caplog.messages) == trimmed
+    earlier_point = jjq.ReadPoint.of(topic).to_json()
+    rows = topic.read().read_all()
+    topic.trim({0: 1})
+    with pytest.raises((jjq.CommitConflict, jjq.DataLoss)):
+        write_at(earlier_point)
+
+    rows = topic.read().read_all()
+    write_at(jjq.ReadPoint.of(topic).to_json())
+    assert store.topic("t").read().read_all()["id"].to_pylist() == [2]
 
 
 @every_overwrite

@@ -33,8 +33,7 @@ class ReadPoint:
     topic: str
     places: tuple[tuple[int, int], ...]  # plain tuples, as in released reprs and pickles
     emptied_at: int
-    # The sum of the start offsets, and the time of the last redaction. The JSON has only that time, and only for a
-    # redacted topic, so that it otherwise keeps the form that older versions read.
+    # The sum of the start offsets, and the time of the last redaction. The JSON of earlier releases lacks the sum.
     removed: int | None = field(default=None, kw_only=True, compare=False, repr=False)
     redacted_at: int | None = field(default=None, kw_only=True, compare=False, repr=False)
 
@@ -67,7 +66,7 @@ class ReadPoint:
     def to_json(self) -> str:
         values = [getattr(self, member.name) for member in fields(self) if member.compare]
         extra_fields = {"redacted_at": self.redacted_at or 0}
-        if isinstance(self, OverwritePoint) and self.removed is not None:
+        if self.removed is not None:
             return json.dumps([*values, extra_fields | {"removed": self.removed}])
         if self.redacted_at:
             return json.dumps([*values, extra_fields])
@@ -88,11 +87,11 @@ class ReadPoint:
             has_extra = bool(rest) and isinstance(rest[-1], dict)
             extra = rest.pop() if has_extra else {"redacted_at": 0}
             redacted_at = check_int(extra.get("redacted_at"), "redacted_at")
+            removed = check_int(extra["removed"], "removed") if "removed" in extra else None
             if not rest:
-                return ReadPoint(*values, redacted_at=redacted_at)
+                return ReadPoint(*values, removed=removed, redacted_at=redacted_at)
             by_partition = zip(end_positions, *rest, strict=True)  # requires one offset for each partition
             validated_offsets = tuple(check_int(offset, "offset") for _, offset in by_partition)
-            removed = check_int(extra["removed"], "removed") if "removed" in extra else None
             return OverwritePoint(*values, validated_offsets, removed=removed, redacted_at=redacted_at)
         except (TypeError, ValueError, RecursionError) as error:
             raise InvalidArgument(f"invalid read point: {error}; pass the text from to_json unchanged") from error

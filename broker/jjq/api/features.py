@@ -59,10 +59,6 @@ class Features(NamedTuple):
     def past_states(self) -> bool:
         return self.swaps
 
-    @property
-    def detects_overlaps(self) -> bool:
-        return self.table_writers
-
 
 def require(is_supported: bool, purpose: str) -> None:
     if not is_supported:

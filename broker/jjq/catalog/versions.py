@@ -92,7 +92,11 @@ def find_latest(reads: Statements | Driver, table_id: str) -> VersionRow | None:
 def find_details(driver: Driver, table_id: str, oldest: int, statement_id: str | None) -> dict[int, WriteDetails]:
     """Returns the details of the versions from the number `oldest` on, or only those that one statement wrote."""
     rows = driver.rows("version_details", origin=table_id, oldest=oldest, statement_id=statement_id or "")
-    return {number: WriteDetails(*fields) for number, *fields in rows}
+    if not rows:
+        return {}
+    first_number = min(row[0] for row in rows)
+    texts = dict(driver.rows("version_user_metadata", origin=table_id, oldest=first_number))
+    return {number: WriteDetails(*fields)._replace(user_metadata=texts.get(number)) for number, *fields in rows}
 
 
 def _version_row(row: Sequence[Any]) -> VersionRow:
@@ -223,6 +227,9 @@ def _record_version(
     number = _add_version(tx, topic, find_latest(tx, topic.table_id), before, after, summary, now)
     if details is not None:
         tx.run("add_version_details", origin=topic.table_id, number=number, **details._asdict())
+        if details.user_metadata is not None:
+            text = details.user_metadata
+            tx.run("add_version_user_metadata", origin=topic.table_id, number=number, user_metadata=text)
 
 
 def _add_version(

@@ -47,8 +47,10 @@ class RemoteStage(Stage):
         default_partition: int = 0,
         owner: tuple[str, int] | None = None,
         inline_bytes: int = 0,
+        statement_id: str | None = None,
     ) -> None:
         super().__init__(session, default_partition, owner)
+        self._statement_id = statement_id
         # The rows return in the commit request as base64. Other stages' files may be in that request too.
         self._inline_bytes = min(inline_bytes, session.append_bytes // 4)
         self._session = session
@@ -83,6 +85,7 @@ class RemoteStage(Stage):
             "inline_bytes": self._inline_bytes,  # brokers of 0.2 and earlier ignore it and return files
             "owner": self._owner and (self._session.writer_name(self._owner[0]), self._owner[1]),
             "merge_schema": merge_schema,
+            "statement_id": self._statement_id,
         }
         self._may_be_partial = False
         try:

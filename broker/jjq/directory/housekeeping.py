@@ -14,6 +14,7 @@ from typing import Any
 
 from jjq.access.read_point import last_redacted
 from jjq.base.clock import now_us
+from jjq.catalog import ended_statements
 from jjq.catalog.base import Catalog
 from jjq.catalog.rows import PartitionRow
 from jjq.catalog.writers import has_committed
@@ -92,6 +93,7 @@ class DirectoryHousekeeping:
             yield "catalog log", self._erase_transaction_records
         if thorough:
             yield from ((topic.name, partial(self._remove_leftovers, topic)) for topic in topics)
+            yield "ended statements", lambda: ended_statements.forget_old(self._catalog.driver, self._now())
             yield "plain lengths", PlainLengths(self._root, self._catalog.driver).update_catalog
             yield "deleted topics", self._mark_deleted_topics
             yield "incomplete topics", self._remove_incomplete_topics
@@ -139,6 +141,8 @@ class DirectoryHousekeeping:
 
     def _back_up_catalog(self, topics: Sequence[TopicRow]) -> None:
         redacted_at = max(map(last_redacted, topics), default=0)
+        if self._run.may_remove is not None:  # the spare catalog has statistics of the files that a vacuum removes
+            redacted_at = self._now()
         self._report.backup |= catalog_backup.refresh(self._root, self._catalog, redacted_at)
 
     # Garbage
@@ -267,7 +271,10 @@ class DirectoryHousekeeping:
         return not all((directory / name).exists() for name in names)
 
     def _is_abandoned(self, topic: TopicRow, path: Path, marker: dict[str, Any]) -> bool:
-        """Whether a staged file has expired, or its writer has already committed that batch."""
+        """Whether a staged file has expired, its statement has ended, or its writer has already committed that batch."""
+        statement_id = marker.get("statement")
+        if isinstance(statement_id, str) and ended_statements.has_ended(self._catalog.driver, statement_id):
+            return True
         owner = marker.get("owner")
         if isinstance(owner, list) and len(owner) == 2:
             writer, batch = owner

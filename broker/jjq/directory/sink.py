@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import json
 import logging
+import os
 import uuid
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
@@ -18,6 +19,7 @@ import pyarrow as pa
 
 from jjq.base.background import map_concurrently
 from jjq.base.clock import now_us
+from jjq.catalog import ended_statements
 from jjq.catalog.base import Catalog
 from jjq.catalog.rows import PartitionRow, Positions, Statements, already_committed_error, staged_segment
 from jjq.directory import layout, sidecars, topic_file
@@ -25,13 +27,13 @@ from jjq.directory.commit_versions import CommitVersions
 from jjq.directory.log import linking
 from jjq.directory.partitions import LockedPartitions, Logs
 from jjq.directory.space import DiskSpace, admit_rewrite
-from jjq.errors import JjqError, StagedFileMissing, WriterConflict
+from jjq.errors import JjqError, StagedFileMissing, TopicDeleted, WriterConflict
 from jjq.format.codec import NO_TS
 from jjq.format.local_files import LocalWriter
 from jjq.format.sealed import SealedReader, SealedWriter, file_crc, sealed_path
 from jjq.format.stream import missing_directory_error
 from jjq.model import Segment, StagedFile, TableSnapshot, TopicRow, segment_to_json
-from jjq.storage.contracts import CommitBatch, CommitResult
+from jjq.storage.contracts import NO_OWNER, CommitBatch, CommitResult, FileOwner
 from jjq.storage.reused_files import ReusedFile, append_times
 from jjq.storage.schema_changes import SchemaChanges
 from jjq.storage.topic_cache import TopicCache
@@ -47,6 +49,18 @@ _log = logging.getLogger("jjq.topic")
 def _partition_directory(root: Path, topic_id: str, partition: int) -> Path:
     """Cached, because a large commit asks for it several times for each file."""
     return root / layout.partition_key(topic_id, partition)
+
+
+def _find_markers(directory: Path, statement_id: str, segment_ids: set[str]) -> list[Path]:
+    """Returns the markers of a statement's files, without reading the sidecars of the segments in `segment_ids`."""
+    marker_paths = []
+    for name in os.listdir(directory):  # a `Path` for each file would cost more than the listing
+        stem, suffix = os.path.splitext(name)
+        if suffix == layout.JSON and stem not in segment_ids:
+            body = layout.read_json(directory / name) or {}
+            if body.get("staged") == stem and body.get("statement") == statement_id:
+                marker_paths.append(directory / name)
+    return marker_paths
 
 
 class DirectorySink:
@@ -73,15 +87,14 @@ class DirectorySink:
     # Staged files
 
     def create(
-        self, topic_id: str, partition: int, schema: pa.Schema, compression: str | None, owner: tuple[str, int] | None
+        self, topic_id: str, partition: int, schema: pa.Schema, compression: str | None, owner: FileOwner
     ) -> SealedWriter:
-        """Starts a staged file, after writing the marker by which maintenance recognises an uncommitted file.
-
-        `owner` is the writer and batch number that the file belongs to, if any.
-        """
+        """Starts a staged file, after writing the marker by which maintenance recognises an uncommitted file."""
         name = uuid.uuid4().hex
         directory = self.location(topic_id, partition)
-        marker = {"staged": name, "topic": topic_id, "partition": partition, "owner": owner}
+        marker = {"staged": name, "topic": topic_id, "partition": partition, "owner": owner.batch}
+        if owner.statement_id is not None:
+            marker["statement"] = owner.statement_id
         marker_path = directory / f"{name}{layout.JSON}"
         admit = partial(self._space.disk_of(directory).admit, directory)
         # Fail before creating any file if the disk is already full.
@@ -97,23 +110,31 @@ class DirectorySink:
                 files.pwrite(fd, json.dumps(marker).encode(), 0)
             finally:
                 files.close(fd)
-            return LocalWriter(directory, name, schema, compression, admit)
+            writer = LocalWriter(directory, name, schema, compression, admit)
         except BaseException:
             # Remove the marker last, because maintenance needs it to identify the data file.
             for path in (sealed_path(directory, name), marker_path):
                 with contextlib.suppress(OSError):
                     files.unlink(path)
             raise
+        try:
+            ended_statements.check_running(
+                self._catalog.driver, owner.statement_id
+            )  # a late task is about to be killed
+        except BaseException:
+            self.abandon(writer)
+            raise
+        return writer
 
     def abandon(self, file: SealedWriter) -> None:
         with contextlib.suppress(OSError):
             file.abandon()
             files.unlink(file.path.with_suffix(layout.JSON))
 
-    def offload(self, staged: Sequence[StagedFile]) -> None:
+    def offload(self, staged: Sequence[StagedFile], owner: FileOwner) -> None:
         """Files are written where they stay."""
 
-    def persist(self, staged: Sequence[StagedFile]) -> list[StagedFile]:
+    def persist(self, staged: Sequence[StagedFile], owner: FileOwner = NO_OWNER) -> list[StagedFile]:
         if paths := [self._path(file) for file in staged]:
             with files.translate_errors("sync", paths[0].parent):
                 sync_all([*paths, *(Directory(path.parent) for path in paths)])
@@ -156,6 +177,25 @@ class DirectorySink:
                 for suffix in (layout.SEALED, layout.JSON):
                     with contextlib.suppress(OSError):
                         files.unlink(self._path(file).with_suffix(suffix))
+
+    def discard_statement(self, statement_id: str, topic_ids: Sequence[str]) -> None:
+        """Finds a statement's files by their markers. Maintenance removes any that cannot be removed now."""
+        for topic_id in topic_ids:
+            segment_ids = {row[0] for row in self._catalog.driver.rows("topic_segment_ids", topic_id=topic_id)}
+            with contextlib.suppress(TopicDeleted, OSError):
+                for directory in layout.partition_directories(self._root / layout.TOPICS / topic_id):
+                    for marker_path in _find_markers(directory, statement_id, segment_ids):
+                        self._remove_uncommitted(topic_id, int(directory.name), marker_path)
+
+    def _remove_uncommitted(self, topic_id: str, partition: int, marker_path: Path) -> None:
+        data_path = marker_path.with_suffix(layout.SEALED)
+        with self._logs[topic_id, partition].exclusive_lock():  # excludes a commit whose caller has given up waiting
+            if self._catalog.segment(marker_path.stem) is not None:
+                return
+            if self._catalog.is_garbage(str(data_path.relative_to(self._root))):  # it was committed, and then replaced
+                return
+            files.unlink(data_path)
+            files.unlink(marker_path)
 
     # Commits
 

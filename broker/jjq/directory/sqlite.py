@@ -85,7 +85,16 @@ VALUES (OLD.topic_id, OLD.number, OLD.recorded_at, OLD.operation, OLD.ends, OLD.
 _VERSION_DETAILS_TRIGGER = """
 CREATE TRIGGER IF NOT EXISTS details_end_with_their_version AFTER DELETE ON versions
 BEGIN DELETE FROM version_details WHERE origin = OLD.origin AND number = OLD.number; END"""
-_TRIGGERS = (_REPLACED_TRIGGER, _STATISTICS_TRIGGER, _FEED_VERSIONS_TRIGGER, _VERSION_DETAILS_TRIGGER)
+_USER_METADATA_TRIGGER = """
+CREATE TRIGGER IF NOT EXISTS user_metadata_ends_with_its_version AFTER DELETE ON versions
+BEGIN DELETE FROM version_user_metadata WHERE origin = OLD.origin AND number = OLD.number; END"""
+_TRIGGERS = (
+    _REPLACED_TRIGGER,
+    _STATISTICS_TRIGGER,
+    _FEED_VERSIONS_TRIGGER,
+    _VERSION_DETAILS_TRIGGER,
+    _USER_METADATA_TRIGGER,
+)
 
 
 def _missing_additions(connection: sqlite3.Connection) -> list[str]:

@@ -21,6 +21,8 @@ EARLIER_USE = "earlier_use"
 _WRITER_OPERATIONS = ("append", "delete", "update", "merge", "overwrite", "restore", "revert")
 _COMMAND = re.compile(r"[a-z][a-z ]{0,39}")
 _STATEMENT_ID = re.compile(r"[0-9a-f]{32}")
+_UNSTORABLE_CHARACTER = re.compile(r"[\x00\ud800-\udfff]")
+_MAX_USER_METADATA = 100_000  # characters
 
 
 class EarlierNameUse(NamedTuple):
@@ -47,6 +49,7 @@ class WriteDetails(NamedTuple):
     updated: int | None = None
     deleted: int | None = None
     statement_id: str | None = None
+    user_metadata: str | None = None  # any text of the user's, as in Delta Lake's history
 
 
 class Change(NamedTuple):
@@ -75,16 +78,28 @@ def check_change(change: Any) -> Change | None:
 def check_details(details: Any) -> WriteDetails | None:
     if details is None:
         return None
-    if not isinstance(details, tuple | list) or len(details) != len(WriteDetails._fields):
+    field_count = len(WriteDetails._fields)
+    if not isinstance(details, tuple | list) or len(details) not in (field_count - 1, field_count):
         raise InvalidArgument(f"details must have {', '.join(WriteDetails._fields)}, not {short_repr(details)}")
-    command, *counts, statement_id = details
+    fields: Sequence[Any] = WriteDetails(*details)
+    command, *counts, statement_id, user_metadata = fields
     if not (isinstance(command, str) and _COMMAND.fullmatch(command)):
         raise InvalidArgument(f"a command is up to 40 lowercase letters and spaces, not {short_repr(command)}")
     for count in counts:
         if count is not None:
             check_int(count, "a count of rows")
     check_statement_id(statement_id)
+    check_user_metadata(user_metadata)
     return WriteDetails(*details)
+
+
+def check_user_metadata(text: object) -> None:
+    if text is None:
+        return
+    if not isinstance(text, str) or len(text) > _MAX_USER_METADATA or _UNSTORABLE_CHARACTER.search(text):
+        raise InvalidArgument(
+            f"userMetadata must be text of up to {_MAX_USER_METADATA:,} characters, without NUL, not {short_repr(text)}"
+        )
 
 
 def check_statement_id(statement_id: object) -> None:

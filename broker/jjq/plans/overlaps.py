@@ -6,7 +6,6 @@ commit with the offsets of each such overwrite, until the writer has compared th
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Mapping, Sequence
 
 from jjq.access.read_point import OverwritePoint, ReadPoint
@@ -18,21 +17,13 @@ from jjq.errors import CommitConflict, DataLoss
 from jjq.filters.predicates import Predicate, column_paths
 from jjq.model import Commit
 from jjq.plans.preconditions import Precondition
-from jjq.plans.target import WriteStore
-
-_log = logging.getLogger("jjq.topic")
 
 
-def commit_overwrite(
-    store: WriteStore, topic: Topic, point: ReadPoint, where: Predicate, commit: Callable[[ReadPoint], Commit]
-) -> Commit:
+def commit_overwrite(topic: Topic, point: ReadPoint, where: Predicate, commit: Callable[[ReadPoint], Commit]) -> Commit:
     """Call `commit`, and retry it after a conflict with overwrites that wrote no row matching `where`.
 
     The store's conflict lists the offset ranges of those overwrites. Each retry says how far they have been checked.
     """
-    if not store.backend.features().detects_overlaps:
-        _log.warning("the broker cannot detect two overwrites of topic %r at one time; upgrade it", topic.name)
-        return commit(point)
     validated_end_offsets = point.ends
     while True:
         try:

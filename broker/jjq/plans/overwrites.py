@@ -246,7 +246,7 @@ class Overwrite(WritePlan):
 
         _check_not_redacted(topic, self.read_at, self.rows)
         may_duplicate_rows = files and self.rows.may_read_later and has_later_match(topic, self.read_at, self.replaces)
-        commit = commit_overwrite(store, topic, self.read_at, self.replaces, commit_at)
+        commit = commit_overwrite(topic, self.read_at, self.replaces, commit_at)
         # Only warn. A conflict would fail every overwrite with lazily read rows while a producer is appending.
         if may_duplicate_rows and not commit.duplicate:
             _log.warning(

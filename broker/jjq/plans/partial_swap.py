@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import itertools
-import logging
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 
@@ -18,7 +17,7 @@ from jjq.columns.keys import column_keys, key_bytes
 from jjq.errors import InvalidArgument
 from jjq.filters.pruning import Filter
 from jjq.history.swap_record import BackdatedRange
-from jjq.model import StagedFile, visible_name
+from jjq.model import StagedFile
 from jjq.plans.changed_slices import ChangedOffsets, count_by_slice, find_matches, offsets_by_partition, slice_ends
 from jjq.plans.copies import RecordScan, match_mask, split_by_partition, stage_records
 from jjq.plans.losses import is_compacted, missing_record_keys
@@ -31,7 +30,6 @@ from jjq.reports import no_progress
 KEEP_RECORD, REMOVE_RECORD, _ADD_RECORD = range(3)  # what a correction does with a record
 LabelledBatch = tuple[pa.RecordBatch, pa.Array]  # records, and one of those values for each
 _LAST_US = 2**63 - 1
-_log = logging.getLogger("jjq.topic")
 
 
 def required_keys(name: str, rows: pa.Table, key: Sequence[str]) -> list[pa.Array]:
@@ -140,12 +138,6 @@ def _stage_trailing_rows(
             backdated_ranges.append(BackdatedRange(partition, start=-len(table), end=0))
     if backdated_ranges:
         draft.note_backdated(backdated_ranges, if_carried=is_in_order)
-    if not is_in_order and not store.backend.features().backdated:
-        _log.warning(
-            "new rows of topic %r go last despite their _timestamp, and this broker is too old to find them by a start "
-            "or end time; use a filter on _timestamp, or upgrade it and repeat the overwrite",
-            visible_name(draft.name),
-        )
 
 
 def remaining_records(batch: pa.RecordBatch, actions: pa.Array) -> pa.RecordBatch:

@@ -239,9 +239,7 @@ class ChangeRows(WritePlan):
         commit_at = functools.partial(commit_files, store, [*files, *deletes], batch, change=change)
         with self.aborting(store, deletes):
             is_load = files and self.read_at is not None
-            commit = (
-                commit_overwrite(store, topic, point, self.replaces, commit_at) if is_load else commit_at(self.read_at)
-            )
+            commit = commit_overwrite(topic, point, self.replaces, commit_at) if is_load else commit_at(self.read_at)
         if self.read_at is None and self.replaces == ALL_ROWS and not commit.duplicate:
             record_superseded(point)
         warn_of_large_partitions(files, store.topic_by_id)

@@ -89,12 +89,12 @@ def may_expire(topic: TopicRow) -> bool:
 def warn_of_unknown_trim(topic: Topic, point: ReadPoint) -> None:
     """Warn if the topic has had records removed, and the read point cannot tell when.
 
-    A point's JSON has no start offsets, so it cannot tell whether records were removed before or after it.
+    The JSON that earlier releases wrote has no start offsets, so its point cannot tell when records were removed.
     """
     if point.removed is None and was_trimmed(topic, replace(point, removed=0)):
         _log.warning(
-            "topic %r has had records removed, and a read point from from_json cannot tell when; if that was after the "
-            "point, an overwrite brings them back and a restore lacks them. A point from ReadPoint.of detects this",
+            "topic %r has had records removed, and a read point that an earlier release saved cannot tell when; if that "
+            "was after the point, an overwrite brings them back and a restore lacks them",
             topic.name,
         )
 

@@ -1,7 +1,7 @@
 """Runs the independent parts of a correction: in a loop, or on a cluster if the caller has provided one.
 
 A part is a picklable function of a store, and returns a result whose size does not depend on the rows. It may run twice,
-so it may only stage files. Maintenance removes the files of an attempt whose result is lost.
+so it may only stage files. The files of an attempt whose result is lost are removed when `using_cluster` ends.
 """
 
 from __future__ import annotations
@@ -10,15 +10,17 @@ import contextlib
 import io
 import logging
 import pickle
+import uuid
 from collections.abc import Callable, Iterator, Sequence
 from contextvars import ContextVar
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
 
 from jjq.api.topic import Topic
 from jjq.errors import JjqError
 from jjq.model import DRAFT_PREFIX, Slice
 from jjq.plans.preconditions import Precondition
+from jjq.plans.statements import end_statement, in_statement
 from jjq.plans.target import WriteStore
 from jjq.scans.dividing import Divided
 
@@ -27,8 +29,29 @@ Work = Callable[[WriteStore], Result]
 Cluster = Callable[[Sequence[bytes]], Sequence[bytes]]  # passes each payload to `run_payload`, in any process
 MIN_SENT_PARTS = 3  # fewer end sooner in a loop
 _NO_PYTHON = pickle.dumps((None, "an executor cannot start Python with jjq"))  # stands for an empty reply
-_cluster = ContextVar[Cluster | None]("cluster", default=None)
 _log = logging.getLogger("jjq.topic")
+
+
+@dataclass
+class _ClusterStatement:
+    """The parts that one block sends to a cluster."""
+
+    cluster: Cluster
+    id: str = field(default_factory=lambda: uuid.uuid4().hex)
+    store: WriteStore | None = None  # None until a part is sent
+    topic_ids: set[str] = field(default_factory=set)  # of all topics that the parts refer to
+
+    def run(self, store: WriteStore, parts: Sequence[Work[Any]]) -> Sequence[bytes]:
+        self.store = store
+        return self.cluster([self._pickle(part) for part in parts])
+
+    def _pickle(self, part: Work[Any]) -> bytes:
+        payload = io.BytesIO()
+        _TopicPickler(payload, self.topic_ids).dump((self.id, part))
+        return payload.getvalue()
+
+
+_statement = ContextVar[_ClusterStatement | None]("statement", default=None)
 
 
 def divide_slices(tasks: Sequence[Divided], weight: Callable[[Divided, Slice], int], limit: int) -> list[list[Divided]]:
@@ -55,11 +78,15 @@ def limited_to(task: Divided, slices: Sequence[Slice]) -> Divided:
 
 @contextlib.contextmanager
 def using_cluster(cluster: Cluster) -> Iterator[None]:
-    token = _cluster.set(cluster)
+    """Send the parts of a block's corrections to a cluster. The block must also commit their files."""
+    statement = _ClusterStatement(cluster)
+    token = _statement.set(statement)
     try:
         yield
     finally:
-        _cluster.reset(token)
+        _statement.reset(token)
+        if statement.store is not None:
+            end_statement(statement.store, statement.id, statement.topic_ids)
 
 
 def run_all(store: WriteStore, parts: Sequence[Work[Result]], *, may_send: bool = True) -> Iterator[Result]:
@@ -68,12 +95,12 @@ def run_all(store: WriteStore, parts: Sequence[Work[Result]], *, may_send: bool 
     A part that the cluster could not run is run here. It then raises the same error as in a loop, or it succeeds, as
     when only this machine can open the store.
     """
-    cluster = _cluster.get()
-    if cluster is None or not may_send or len(parts) < MIN_SENT_PARTS:
+    statement = _statement.get()
+    if statement is None or not may_send or len(parts) < MIN_SENT_PARTS:
         yield from (part(store) for part in parts)
         return
     reasons = []
-    for part, reply in zip(parts, cluster([_pickle(part) for part in parts]), strict=True):
+    for part, reply in zip(parts, statement.run(store, parts), strict=True):
         result, reason = pickle.loads(reply or _NO_PYTHON)  # noqa: S301 - from `run_payload`
         if reason is not None:
             result = part(store)
@@ -87,19 +114,24 @@ def run_payload(open_store: Callable[[], WriteStore], payload: bytes) -> bytes:
     """Run a part that `run_all` has sent, and return the reply."""
     try:
         store = open_store()
-        return pickle.dumps((_TopicUnpickler(store, payload).load()(store), None))
+        statement_id, part = _TopicUnpickler(store, payload).load()
+        return pickle.dumps((part(in_statement(store, statement_id)), None))
     except JjqError as error:
         return pickle.dumps((None, error.message))
 
 
-def _pickle(part: Work[Any]) -> bytes:
-    _TopicPickler(payload := io.BytesIO()).dump(part)
-    return payload.getvalue()
-
-
 class _TopicPickler(pickle.Pickler):
+    """Replaces topics with references, and adds their IDs to `topic_ids`."""
+
+    def __init__(self, payload: io.BytesIO, topic_ids: set[str]) -> None:
+        super().__init__(payload)
+        self._topic_ids = topic_ids
+
     def persistent_id(self, value: object) -> tuple[str, str, int] | None:
-        return (value.id, value.name, value.schema_version) if isinstance(value, Topic) else None
+        if not isinstance(value, Topic):
+            return None
+        self._topic_ids.add(value.id)
+        return value.id, value.name, value.schema_version
 
 
 class _TopicUnpickler(pickle.Unpickler):

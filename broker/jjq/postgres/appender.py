@@ -23,6 +23,7 @@ from jjq.columns.buffers import integer_array
 from jjq.columns.schema import TIMESTAMP
 from jjq.errors import JjqError, StoreError, TopicDeleted
 from jjq.format.codec import NO_PRODUCER, EncodedMessage, crc32c
+from jjq.format.kafka_routing import forbids_hashing, min_partition_count
 from jjq.format.requests import Append, MorePartitions, Request, TopicAppend, batch_for, build_value_request, encode_all
 from jjq.format.sequences import OutOfSequence, StaleEpoch, UnknownProducer
 from jjq.model import StagedFile, TopicRow, check_name_is_current, is_replaced
@@ -32,7 +33,7 @@ from jjq.postgres.notifications import Notifications
 from jjq.postgres.shared_appends import SharedAppends
 from jjq.postgres.tails import Tails
 from jjq.storage.bucket.cold import staged_key
-from jjq.storage.contracts import SegmentSink
+from jjq.storage.contracts import NO_OWNER, SegmentSink
 from jjq.storage.group_commit import GroupCommit
 from jjq.storage.lifecycle import Lifecycle, OnFirstUse
 from jjq.storage.stage_writer import PartitionWriter
@@ -230,10 +231,11 @@ class PostgresAppender:
                 push.error = push.error or error
 
     def _writable_definition(self, topic_id: str, pushes: Sequence[_InlinePush]) -> TopicDefinition:
-        """Returns a topic's definition, which is read again if its cached name would fail a push."""
+        """Returns a topic's definition, which is read again if its cached name or routing would fail a push."""
         definition = self._definitions.of(topic_id)
         name = definition.row.name
-        if is_replaced(name) or any(push.topic_name not in (name, None) for push in pushes):
+        refuses_routing = forbids_hashing(definition.row) and any(push.partition_count for push in pushes)
+        if refuses_routing or is_replaced(name) or any(push.topic_name not in (name, None) for push in pushes):
             self._definitions.forget(topic_id)
             return self._definitions.of(topic_id)
         return definition
@@ -244,7 +246,7 @@ class PostgresAppender:
         If the topic has gained partitions since, the push gets the error MorePartitions, unless some of it is already
         written. Receipts reveal the requests that an earlier attempt wrote.
         """
-        has_gained_partitions = 0 < push.partition_count < topic.partitions
+        has_gained_partitions = 0 < push.partition_count < min_partition_count(topic)
         if not has_gained_partitions:
             return True
         requests_by_receipt = {
@@ -341,13 +343,15 @@ class PostgresAppender:
         topic = self._metadata.of(topic_id).row()
         staged_files = list[StagedFile]()
         check_name_is_current(topic_id, topic.name, requests[0][1].topic_name)
+        if partition_count and forbids_hashing(topic):
+            raise MorePartitions
         partition_ends = self._tails.partition_ends(topic_id, [partition for partition, _ in requests])
         descriptions = []
         file_counts = list[int]()
         writer = None
         try:
             for (partition, request), end in zip(requests, partition_ends, strict=True):
-                writer = PartitionWriter(self._sink, topic, partition, None, staged_files)
+                writer = PartitionWriter(self._sink, topic, partition, NO_OWNER, staged_files)
                 writer.add(self._build_physical_batch(topic, request, end.prefix_max_ts))
                 writer.finish()
                 file_counts.append(len(staged_files) - sum(file_counts))

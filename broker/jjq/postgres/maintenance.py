@@ -7,11 +7,13 @@ import itertools
 import json
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
+from jjq.catalog import ended_statements
 from jjq.catalog.base import Catalog
 from jjq.catalog.rows import PartitionRow
 from jjq.config import TopicConfig
 from jjq.format.sequences import LIFETIME_US
 from jjq.model import ChannelRow, Segment, TopicRow
+from jjq.postgres import upload_owners
 from jjq.postgres.definitions import Backlog
 from jjq.postgres.driver import PostgresDriver, Row
 from jjq.postgres.statistics import run_survey
@@ -39,6 +41,7 @@ class PostgresHousekeeping:
         self._now = run.now
         self._stop = run.stop
         self._grace_us = run.grace_us
+        self._may_remove = run.may_remove
         self._unpacker = Unpacker(driver, catalog, cold, run)
 
     def _run_survey(self, query: str, **values: object) -> list[Row]:
@@ -117,6 +120,7 @@ class PostgresHousekeeping:
         yield "object storage", self._collect
         if thorough:
             yield "temporary files", self._remove_scratch
+            yield "ended statements", lambda: ended_statements.forget_old(self._driver, self._now())
 
     def _remove_scratch(self) -> None:
         self._report.leftovers += scratch.remove_abandoned()
@@ -130,6 +134,7 @@ class PostgresHousekeeping:
         for query, age in ages.items():
             self._driver.scoped(query).run(query, durable=False, before=self._now() - age)
         self._report.staged_reaped += self._catalog.uploads.expire(self._now() - STAGED_US)
+        self._report.staged_reaped += upload_owners.abort_abandoned(self._driver, self._catalog)
 
     def _save_warning(self) -> None:
         self._cold.set_warning(self._cold.find_problem(renew=True) or failover_warning(self._driver))
@@ -145,7 +150,7 @@ class PostgresHousekeeping:
         for _ in passes:
             if self._stop and self._stop.is_set():
                 return
-            count = self._cold.collect(dead_before)
+            count = self._cold.collect(dead_before, only=self._may_remove)
             if not count:
                 return
             self._report.removed += count

@@ -17,13 +17,14 @@ from jjq.errors import JjqError, ObjectStoreUnavailable, StagedFileMissing
 from jjq.format.codec import NO_TS
 from jjq.format.sealed import SealedReader, SealedWriter, sealed_path
 from jjq.model import Segment, StagedFile, StagedRows, TableSnapshot
+from jjq.postgres import upload_owners
 from jjq.postgres.commits import Commits
 from jjq.postgres.driver import PostgresDriver
 from jjq.storage.bucket import packs
 from jjq.storage.bucket.cold import ColdStore, segment_key, staged_key
 from jjq.storage.bucket.object_store import OWNER, ObjectStore
 from jjq.storage.bucket.reader import ColdReader
-from jjq.storage.contracts import CommitBatch, CommitResult
+from jjq.storage.contracts import NO_OWNER, CommitBatch, CommitResult, FileOwner
 from jjq.storage.upkeep import Rewrite
 from jjq.system import files, scratch
 
@@ -57,18 +58,24 @@ class Bucket:
         if directory := self._directories.pop(name, None):
             directory.remove()
 
-    def upload(self, keys: dict[str, str]) -> None:
+    def upload(self, keys: dict[str, str], before_sending: Callable[[], None] | None = None) -> None:
         """Uploads finished files, given as keys by segment ID. They stay pending until a transaction adds them."""
         if not keys:
             return
         objects = self.objects()
         sizes = [self.scratch(name).stat().st_size for name in keys]
         self._driver.rows("begin_uploads", keys=list(keys.values()), subjects=list(keys), sizes=sizes)
+        if before_sending is not None:
+            before_sending()
         objects.put_many({key: self.scratch(name) for name, key in keys.items()})
         for name in keys:
             self.remove_scratch(name)
 
-    def upload_packed(self, staged: Sequence[StagedFile]) -> dict[str, StagedFile]:
+    def upload_staged(self, staged: Sequence[StagedFile], owner: FileOwner) -> None:
+        """Uploads each staged file as an object of its own."""
+        self.upload(_keys_by_id(staged), lambda: upload_owners.record_owner(self._driver, staged, owner))
+
+    def upload_packed(self, staged: Sequence[StagedFile], owner: FileOwner) -> dict[str, StagedFile]:
         """Uploads staged files, and joins small ones into shared objects (packs) if the store's format allows.
 
         A packed file gets a new ID. Returns the packed files, keyed by their former IDs.
@@ -82,9 +89,10 @@ class Bucket:
         sizes = [file.length for file in stored_files]
         rows = {"keys": list(keys.values()), "subjects": list(keys), "sizes": sizes}
         if not members or not self._driver.rows("begin_packed_uploads", **rows)[0][0]:
-            self.upload(_keys_by_id(staged))
+            self.upload_staged(staged, owner)
             return {}
         try:
+            upload_owners.record_owner(self._driver, stored_files, owner)
             sources = {keys[file.uuid]: self.scratch(file.uuid) for file in staged if file.uuid not in members}
             sources |= {
                 packs.object_of(staged_key(members[group[0].uuid])): self._join_into_pack(group) for group in groups
@@ -112,6 +120,9 @@ class Bucket:
             self.remove_scratch(name)
         if keys:
             self._driver.scoped(min(keys)).run("abort_uploads", durable=True, keys=list(keys.values()))
+
+    def discard_statement(self, statement_id: str) -> None:
+        upload_owners.abort_statement(self._driver, statement_id)
 
     def with_objects(self, read: Callable[[ObjectStore], Result]) -> Result:
         """Calls `read` with the object store, and again if it fails because another process has moved the data."""
@@ -155,7 +166,7 @@ class PostgresSink:
         return Path(tempfile.gettempdir())
 
     def create(
-        self, topic_id: str, partition: int, schema: pa.Schema, compression: str | None, owner: tuple[str, int] | None
+        self, topic_id: str, partition: int, schema: pa.Schema, compression: str | None, owner: FileOwner
     ) -> SealedWriter:
         return self._bucket.writer(schema, compression)
 
@@ -164,11 +175,12 @@ class PostgresSink:
             file.abandon()
         self._bucket.remove_scratch(file.uuid)
 
-    def offload(self, staged: Sequence[StagedFile]) -> None:
-        self._bucket.upload(_keys_by_id(staged))
+    def offload(self, staged: Sequence[StagedFile], owner: FileOwner) -> None:
+        self._bucket.upload_staged(staged, owner)
 
-    def persist(self, staged: Sequence[StagedFile]) -> list[StagedFile]:
-        members = self._bucket.upload_packed([file for file in staged if self._bucket.scratch(file.uuid).exists()])
+    def persist(self, staged: Sequence[StagedFile], owner: FileOwner = NO_OWNER) -> list[StagedFile]:
+        local_files = [file for file in staged if self._bucket.scratch(file.uuid).exists()]
+        members = self._bucket.upload_packed(local_files, owner)
         return [members.get(file.uuid, file) for file in staged]
 
     def local_copy(self, file: StagedFile) -> contextlib.AbstractContextManager[Path]:
@@ -202,6 +214,9 @@ class PostgresSink:
 
     def discard(self, staged: Sequence[StagedFile]) -> None:
         self._bucket.discard(_keys_by_id([file for file in staged if not isinstance(file, StagedRows)]))
+
+    def discard_statement(self, statement_id: str, topic_ids: Sequence[str]) -> None:
+        self._bucket.discard_statement(statement_id)
 
     def create_rewrite(self, topic_id: str, partition: int, schema: pa.Schema, compression: str | None) -> SealedWriter:
         return self._bucket.writer(schema, compression)

@@ -337,6 +337,16 @@ class CommitResult(NamedTuple):
     transaction: str | None
 
 
+class FileOwner(NamedTuple):
+    """The write that a staged file belongs to. Once that is over, the file may be removed unless it was committed."""
+
+    batch: tuple[str, int] | None = None  # the writer's ID and the batch's number
+    statement_id: str | None = None  # see `plans/statements.py`
+
+
+NO_OWNER = FileOwner()
+
+
 class SegmentSink(Protocol):
     """Writes sealed files, which stay invisible until a commit or `Catalog.swap` adds them."""
 
@@ -348,17 +358,17 @@ class SegmentSink(Protocol):
         """Where files are written, for errors."""
 
     def create(
-        self, topic_id: str, partition: int, schema: pa.Schema, compression: str | None, owner: tuple[str, int] | None
+        self, topic_id: str, partition: int, schema: pa.Schema, compression: str | None, owner: FileOwner
     ) -> SealedWriter:
         """Starts a staged file. Maintenance removes it if it is never committed. Raises OSError."""
 
     def abandon(self, file: SealedWriter) -> None:
         """Removes an unfinished file."""
 
-    def offload(self, staged: Sequence[StagedFile]) -> None:
+    def offload(self, staged: Sequence[StagedFile], owner: FileOwner) -> None:
         """Frees the temporary space of finished files ahead of `persist`, if they use any."""
 
-    def persist(self, staged: Sequence[StagedFile]) -> list[StagedFile]:
+    def persist(self, staged: Sequence[StagedFile], owner: FileOwner = NO_OWNER) -> list[StagedFile]:
         """Makes finished files durable, so that any process can commit them. Returns them, perhaps with new IDs."""
 
     def local_copy(self, file: StagedFile) -> AbstractContextManager[Path]:
@@ -381,6 +391,9 @@ class SegmentSink(Protocol):
 
     def discard(self, staged: Sequence[StagedFile]) -> None:
         """Removes the files that no commit has taken."""
+
+    def discard_statement(self, statement_id: str, topic_ids: Sequence[str]) -> None:
+        """Removes a statement's files that no commit has taken, at least in these topics. They may be unfinished."""
 
     def create_rewrite(self, topic_id: str, partition: int, schema: pa.Schema, compression: str | None) -> SealedWriter:
         """Starts a file that will replace segments. The caller runs maintenance or repair. Raises OSError."""

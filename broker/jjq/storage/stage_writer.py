@@ -21,7 +21,7 @@ from jjq.format.projection import fields_to_read
 from jjq.format.sealed import SealedWriter
 from jjq.model import StagedFile, StagedRows, TopicRow
 from jjq.storage.batch_size import BatchSize
-from jjq.storage.contracts import SegmentSink
+from jjq.storage.contracts import FileOwner, SegmentSink
 from jjq.storage.topic_cache import TopicMetadata
 from jjq.system import files
 
@@ -40,7 +40,7 @@ class PartitionWriter:
         sink: SegmentSink,
         topic: TopicRow,
         partition: int,
-        owner: tuple[str, int] | None,
+        owner: FileOwner,
         finished_files: list[StagedFile],
         config: TopicConfig | None = None,
     ) -> None:
@@ -81,7 +81,7 @@ class PartitionWriter:
                 self._writer.suspend()  # a stage may write to thousands of partitions
             if self._writer.counted_bytes >= self._config.segment_bytes:
                 self._finish_file()
-                self._sink.offload(self._finished_files[-1:])
+                self._sink.offload(self._finished_files[-1:], self._owner)
 
     def _translate_errors(self) -> AbstractContextManager[None]:
         return files.translate_errors("stage records in", self._sink.location(self.topic.id, self.partition))

@@ -45,6 +45,7 @@ from pyspark_jjq.write.partition_columns import (
     property_text,
     resolve_columns,
 )
+from pyspark_jjq.write.stream_tables import AWAITS_SETTINGS
 
 log = logging.getLogger("jjq.spark")
 
@@ -117,6 +118,8 @@ def create(request: CatalogRequest) -> dict[str, Any] | None:
     """Create a table and return its description, or None if a table or view already has that name."""
     name = name_of(request)
     arguments = _with_properties(_creation_arguments(request), _provider_property(request))
+    if request.get("for_stream"):
+        arguments = _with_properties(arguments, {AWAITS_SETTINGS: "true"})
     if view_of(request, None) is not None:
         return None
     try:

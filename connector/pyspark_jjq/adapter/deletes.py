@@ -11,6 +11,7 @@ from pyspark_jjq.adapter.rewrites import check_columns
 from pyspark_jjq.adapter.table import CatalogTable
 from pyspark_jjq.adapter.writes import batch_of, target_of
 from pyspark_jjq.read.rows import METADATA_TYPES
+from pyspark_jjq.write.backfills import USER_METADATA
 
 NOT_EXACT = "this jar cannot run such a DELETE on a table without a key; write it again with `jjq spark-jar`"
 
@@ -21,16 +22,21 @@ def truncate(request: WriteRequest) -> None:
     topic = target_of(request, CatalogTable.from_json(request["table"]))
     plan = Swap.begin(store, topic.name, "overwrite") if topic.config.sequence_by else plan_overwrite(store, topic)
     with plan.aborting(store):
-        plan.commit(with_details(store, WriteDetails("truncate")), [], batch_of(request))
+        plan.commit(with_details(store, _details("truncate", request)), [], batch_of(request))
 
 
 def delete(request: WriteRequest) -> None:
     table = CatalogTable.from_json(request["table"])
-    correction = Correction(store_of(request), target_of(request, table))
+    store = with_details(store_of(request), _details("delete", request))
+    correction = Correction(store, target_of(request, table))
     check_columns(table, correction.topic)
     if (where := _exact_filter(request)) is None:
         raise InvalidArgument(NOT_EXACT)
     correction.delete(where, batch=batch_of(request))
+
+
+def _details(command: str, request: WriteRequest) -> WriteDetails:
+    return WriteDetails(command, user_metadata=request.get("session", {}).get(USER_METADATA))
 
 
 def can_delete(request: WriteRequest) -> bool:

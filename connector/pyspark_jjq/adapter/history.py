@@ -45,13 +45,12 @@ def _describe_version(version: Version, details: WriteDetails | None) -> dict[st
         "operation": operation,
         "operationParameters": parameters,
         "operationMetrics": {name: str(count) for name, count in metrics.items() if count is not None},
+        "userMetadata": None if details is None else details.user_metadata,
     }
 
 
 def _infer_details(version: Version) -> WriteDetails:
     """Return the counts that follow from a version's added and removed rows. Those of a merge do not."""
-    if version.operation == "delete":
-        return WriteDetails("delete", deleted=version.rows_removed)
     if version.operation == "update" and version.rows_removed is not None:
         return WriteDetails("update", updated=version.rows_added)
     return WriteDetails(version.operation)
@@ -64,7 +63,7 @@ def _metrics(operation: str, version: Version, details: WriteDetails) -> dict[st
     if operation == "UPDATE":
         return {"numUpdatedRows": details.updated}
     if operation == "DELETE":
-        return {"numDeletedRows": details.deleted}
+        return {"numDeletedRows": version.rows_removed if details.deleted is None else details.deleted}
     if operation == "MERGE" and details.inserted is not None and details.updated is not None:
         return {
             "numTargetRowsInserted": details.inserted,

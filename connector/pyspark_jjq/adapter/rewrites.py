@@ -14,6 +14,7 @@ from pyspark_jjq import versions
 from pyspark_jjq.adapter.messages import WriteRequest
 from pyspark_jjq.adapter.table import CatalogTable
 from pyspark_jjq.auto_merge import AUTO_MERGE, is_enabled
+from pyspark_jjq.merge_evolution import asks_for_evolution
 
 log = logging.getLogger("jjq.spark")
 
@@ -49,7 +50,7 @@ def _column_signatures(schema: StructType) -> set[str]:
 
 
 def check_evolution(request: WriteRequest, table: CatalogTable) -> None:
-    """Refuse a MERGE, or warn, if it asks for schema evolution but leaves out columns of its source.
+    """Refuse a MERGE if it asks for schema evolution but leaves out columns of its source.
 
     Spark ignores Delta Lake's autoMerge setting, and before 4.3 it also ignores WITH SCHEMA EVOLUTION. If Spark does
     evolve the table, it adds the columns before this check.
@@ -64,7 +65,16 @@ def check_evolution(request: WriteRequest, table: CatalogTable) -> None:
     advice = "add them with ALTER TABLE first" if versions.SPARK < (4, 3) else "use MERGE WITH SCHEMA EVOLUTION"
     if is_enabled(request["session"].get(AUTO_MERGE)):
         raise InvalidArgument(f"{problem}, although {AUTO_MERGE} is set; {advice}, or unset that to leave them out")
-    if versions.SPARK < (4, 3) and sql is None:  # mergeInto leaves no trace of its clauses
+    if versions.SPARK >= (4, 3):
+        return
+    if sql is not None:
+        if _EVOLUTION.search(sql):
+            raise InvalidArgument(f"{problem}, because WITH SCHEMA EVOLUTION needs Spark 4.3; {advice}")
+        return
+    evolves = asks_for_evolution(request["session"].get("spark.job.tags"))
+    if evolves:
+        raise InvalidArgument(
+            f"{problem}, because withSchemaEvolution needs Spark 4.3; {advice}, or remove that call to leave them out"
+        )
+    if evolves is None:  # the program is not in Python, or has not called `register_catalog`
         log.warning("%s, even with withSchemaEvolution; to keep them, %s", problem, advice)
-    elif versions.SPARK < (4, 3) and _EVOLUTION.search(str(sql)):
-        raise InvalidArgument(f"{problem}, because WITH SCHEMA EVOLUTION needs Spark 4.3; {advice}")

@@ -32,7 +32,7 @@ from pyspark_jjq.adapter.options import CatalogOptions, merges_schema
 from pyspark_jjq.adapter.table import CatalogTable
 from pyspark_jjq.options.parse import parse_sink, parse_source
 from pyspark_jjq.stores import find_topic, open_store
-from pyspark_jjq.write import notices, writer
+from pyspark_jjq.write import writer
 from pyspark_jjq.write.checkpoints import LoggedBatch
 from pyspark_jjq.write.destination import Destination
 from pyspark_jjq.write.identity import QUERY_ID, RUN_ID, SOURCE_OPTION, run_id_of
@@ -41,7 +41,6 @@ from pyspark_jjq.write.planning import Statement
 from pyspark_jjq.write.transactions import batch_owner
 
 _ASYNC_PROGRESS = "asyncprogresstrackingenabled"
-_USER_METADATA = "spark.databricks.delta.commitInfo.userMetadata"
 
 
 def begin(request: WriteRequest) -> dict[str, Any]:
@@ -269,8 +268,6 @@ def batch_of(request: WriteRequest) -> WriterBatch | None:
 
 def _writer_options(request: WriteRequest) -> dict[str, str]:
     """Return a write's sink options. For a micro-batch, add what Spark's offset log records about its input."""
-    if request.get("session", {}).get(_USER_METADATA):
-        notices.warn_setting_ignored(_USER_METADATA)
     if "offset_log" not in request:
         return sink_options_of(request)
     log_entry = request["offset_log"].encode()

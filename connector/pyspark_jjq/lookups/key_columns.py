@@ -14,9 +14,10 @@ from pyspark.errors import AnalysisException
 from pyspark.sql import Column, DataFrame, functions, types
 
 from jjq import InvalidArgument, SchemaMismatch
+from jjq.integration import inexact_type
 from pyspark_jjq.lookups.table import TableDefinition
 from pyspark_jjq.options.values import suggest_name
-from pyspark_jjq.schemas import inexact_type, spark_field
+from pyspark_jjq.schemas import spark_field
 
 _EXACT_NUMBERS = (types.IntegralType, types.DecimalType)
 _TIMES = (types.DateType, types.TimestampNTZType, types.TimestampType)

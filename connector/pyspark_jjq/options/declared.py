@@ -46,7 +46,7 @@ SOURCE_OPTIONS = (
         "a regular expression that must match the full topic name; includes topics created later",
     ),
     Option("assign", "-", "JSON of the topics and partitions to read"),
-    Option("startingOffsets", "stream latest, batch earliest", "earliest, latest, or JSON by topic and partition"),
+    Option("startingOffsets", "earliest", "earliest, latest, or JSON; latest for a stream of topics without a schema"),
     Option("startingTimestamp", "-", "epoch milliseconds, ISO-8601 with a zone, or relative such as -10 minutes"),
     Option("startingOffsetsByTimestamp", "-", "JSON of epoch milliseconds by topic and partition"),
     Option(
@@ -56,6 +56,7 @@ SOURCE_OPTIONS = (
     ),
     Option("endingOffsets", "latest", "where a batch or an AvailableNow query ends, exclusive"),
     Option("endingTimestamp", "-", "the read ends before the first record at or after this time"),
+    Option("endingBoundInclusive", "-", "change feeds: whether to read a commit at exactly the endingTimestamp"),
     Option("endingOffsetsByTimestamp", "-", "JSON of epoch milliseconds by topic and partition"),
     Option("failOnDataLoss", "true", "true: fail if records are missing; false: warn once and continue"),
     Option(
@@ -76,15 +77,17 @@ SOURCE_OPTIONS = (
     Option("minPartitions", "-", "minimum tasks per batch; the default follows the size of the data"),
     Option("maxRecordsPerPartition", "-", "maximum rows per task"),
     Option("where", "-", "a SQL predicate that skips files and filters rows before they reach Spark"),
-    Option("latestByKey", "false", "only the latest record of each key; in a stream, of each micro-batch"),
+    Option(
+        "latestByKey", "-", "true: each key's latest record; false: every record. A keyed table defaults to its rows"
+    ),
     Option("includeDeletes", "false", "with latestByKey: also return a key's latest record if it is a delete"),
     Option("readChangeFeed", "false", "the rows before and after each change, with the column _change_type"),
     Option("startingVersion", "-", "change feeds: the first version to read, or latest; adds the commit columns"),
     Option("endingVersion", "-", "change feeds: the last version to read; adds the commit columns"),
     Option("versionAsOf", "-", "batch reads: the version of the topic to read"),
     Option("skipChangeCommits", "false", "streams of topics without a key: pass over corrections instead of failing"),
-    Option("liveRead", "false", "batch reads: every use of the DataFrame, as in a stream's join, sees current records"),
-    Option("failOnNewColumns", "false", "streams: stop, rather than warn, if a topic has a column that is not read"),
+    Option("liveRead", "-", "batch reads: whether every use sees current records; by default, only a stream's join"),
+    Option("failOnNewColumns", "-", "streams: whether to stop at a new column; by default, if all are passed on"),
     Option(
         "pushDownPredicate", "false", "batch reads: use filters to skip data; read docs/reference/spark-sql.md first"
     ),
@@ -111,6 +114,7 @@ SINK_OPTIONS = (
     Option("mergeSchema", "false", "add the DataFrame's extra columns and fields to the topic, and widen types"),
     Option("overwriteSchema", "false", "an overwrite replaces the topic's columns with the DataFrame's"),
     Option("replaceWhere", "-", "a SQL predicate: an overwrite replaces only the rows that match it"),
+    Option("userMetadata", "-", "any text, which Table.history shows with the write's version"),
     Option("partitionedBy", "-", "the partition columns, separated by commas; like partitionBy, but needs no register"),
     Option("partitionOverwriteMode", "-", "dynamic: an overwrite replaces only the partition values that it writes"),
     Option("key", "-", "the key columns of a new keyed topic, separated by commas; an existing topic must match"),

@@ -31,6 +31,7 @@ from pyspark_jjq.write.stream_targets import find_stream_partitioning
 
 log = logging.getLogger("jjq.spark")
 
+USER_METADATA = "spark.databricks.delta.commitInfo.userMetadata"
 _FULL_OVERWRITE_ADVICE = "use writeTo(...).overwrite(lit(True)), or INSERT INTO … REPLACE WHERE true"
 _ADDITIONS = ("append", "push", "load", "merge")  # operations of versions
 _REPLACEMENTS = ("overwrite", "replace", "create")
@@ -42,10 +43,11 @@ class TaskSession(NamedTuple):
 
     is_dynamic: bool = False
     time_zone: str | None = None  # None if the session has the machine's zone
+    user_metadata: str | None = None
 
     @classmethod
     def of(cls, setting: Callable[[str], str | None]) -> TaskSession:
-        return cls(is_dynamic(setting(SESSION_MODE)), setting("spark.sql.session.timeZone"))
+        return cls(is_dynamic(setting(SESSION_MODE)), setting("spark.sql.session.timeZone"), setting(USER_METADATA))
 
 
 @dataclass(frozen=True)
@@ -80,7 +82,10 @@ class BackfillGuard:
             except InvalidArgument as refusal:
                 return plan.refuse_unless_repeated(store, topic, files, batch, refusal)
         if isinstance(plan, Overwrite) and columns:
-            warning = self._check_local_periods(plan, store, RowSummary.combine(summaries), session)
+            try:
+                self._check_local_periods(plan, store, RowSummary.combine(summaries), session)
+            except InvalidArgument as refusal:
+                return plan.refuse_unless_repeated(store, store.topic(self.topic_name), files, batch, refusal)
         commit = plan.commit(store, files, batch, summaries)
         if commit.duplicate:
             return commit
@@ -120,23 +125,17 @@ class BackfillGuard:
             )
         if not streams.is_unknown:
             return f"{_full_replacement(topic)}. The table has no partition columns. {_remedies(topic)}"
-        advice = (
-            'The table has no partition columns, but the partitionBy of the format("jjq") stream that fills it has not '
-            f"reached it. To settle that, let the stream commit after pyspark_jjq.register(spark). {_remedies(topic)}"
+        raise InvalidArgument(
+            f"this dynamic overwrite would replace all rows of table {topic.name!r}, so nothing was written. The table "
+            'has no partition columns, but the partitionBy of the format("jjq") stream that fills it has not reached '
+            f"it. To settle that, let the stream commit after pyspark_jjq.register(spark). {_remedies(topic)}",
+            option="partitionedBy",
         )
-        if self.is_explicit:
-            raise InvalidArgument(
-                f"this dynamic overwrite would replace all rows of table {topic.name!r}, so nothing was written. {advice}",
-                option="partitionedBy",
-            )
-        return f"{_full_replacement(topic)}. {advice}"
 
-    def _check_local_periods(
-        self, plan: Overwrite, store: Store, summary: RowSummary, session: TaskSession
-    ) -> str | None:
-        """Return a warning if the overwrite removes rows of a local day, or other period, that it does not write."""
+    def _check_local_periods(self, plan: Overwrite, store: Store, summary: RowSummary, session: TaskSession) -> None:
+        """Raise InvalidArgument if the overwrite would remove rows of a local day, or other period, that it lacks."""
         if not summary.time_extents:
-            return None
+            return
         zone_name = self.time_zone or session.time_zone
         erased_period = None
         with contextlib.suppress(JjqError):  # the commit reports a conflict, and an unknown zone must not fail it
@@ -144,17 +143,14 @@ class BackfillGuard:
             replaced_rows = matching_values(summary.partition_values, plan.columns)
             erased_period = find_erased_period(topic, replaced_rows, summary.time_extents, zone_name)
         if erased_period is None:
-            return None
+            return
         column, label = erased_period
-        local_value = f"to_date({column.name})"
-        if column.period != "day":
-            local_value = f"date_trunc('{column.period}', {column.name})"
-        return (
-            f"this dynamic overwrite of table {self.topic_name!r} removed rows of {label} in {zone_name or 'local time'}, "
-            f"although it wrote none of that {column.period}, because {column} means the {column.period}s of UTC; "
-            f"`jjq topic restore` undoes that. To load local {column.period}s, partition by a date column: add "
-            f"{local_value} AS {column.period} to the rows, and replace the table with one that is PARTITIONED BY "
-            f"({column.period})"
+        raise InvalidArgument(
+            f"this dynamic overwrite of table {self.topic_name!r} would remove rows of {label} in "
+            f"{zone_name or 'local time'}, although it has none of that {column.period}, because {column} means the "
+            f"{column.period}s of UTC. Nothing was written. To load local {column.period}s, overwrite by a condition "
+            f"instead, as in INSERT INTO … REPLACE WHERE {column.name} >= START AND {column.name} < END. To replace "
+            f"the {column.period}s of UTC, set spark.sql.session.timeZone to UTC"
         )
 
 

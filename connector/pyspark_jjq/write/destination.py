@@ -37,13 +37,14 @@ from jjq.integration import (
     WriterBatch,
     conform,
     count_changes,
+    inexact_type,
     match_names,
     visible_name,
     with_details,
 )
 from jjq.integration import compute as pc
 from pyspark_jjq.options.parse import SinkOptions, warn_ignored
-from pyspark_jjq.schemas import inexact_type, topic_schema
+from pyspark_jjq.schemas import topic_schema
 from pyspark_jjq.stores import DriverPath, find_topic, open_store
 from pyspark_jjq.write import notices
 from pyspark_jjq.write.backfills import BackfillGuard, TaskSession
@@ -188,7 +189,10 @@ class Destination(abc.ABC):
         session: TaskSession,
     ) -> Commit:
         if self.details is not None:
-            store = with_details(store, count_changes(self.details, files, summaries))
+            details = self.details._replace(user_metadata=self.options.user_metadata)
+            if details.user_metadata is None:
+                details = details._replace(user_metadata=session.user_metadata)
+            store = with_details(store, count_changes(details, files, summaries))
         if self.empty_merge_at is not None and not files:
             return self.plan.commit_empty_merge(store, self.empty_merge_at, batch)
         if self.guard is None:

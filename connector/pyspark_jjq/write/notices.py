@@ -14,11 +14,6 @@ def warn_settings_ignored(path: str, topic: str, options: str) -> None:
 
 
 @lru_cache(1024)
-def warn_setting_ignored(setting: str) -> None:
-    log.warning("jjq ignores the setting %s, so the table's history does not have its value", setting)
-
-
-@lru_cache(1024)
 def warn_not_kafka_rows(path: str, topic: str, columns: str) -> None:
     log.warning(
         "this write creates topic %r with a schema, because it has %s beside key and value, so Kafka's consumers get no "

@@ -48,6 +48,7 @@ class TaskOutput(WriterCommitMessage):
     has_null_rows: bool = False  # see `Destination.has_null_rows`
     query_info: QueryInfo = field(default_factory=QueryInfo)  # of the query and its application
     topics: tuple[WrittenTopic, ...] = ()  # those of the files
+    statement_id: str = ""  # under which all attempts of the write's tasks stage their files
 
 
 @dataclass

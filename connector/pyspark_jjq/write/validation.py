@@ -17,6 +17,7 @@ from jjq import (
 )
 from jjq.integration import (
     DELETED,
+    check_exact_key,
     check_name,
     check_schema,
     conform,
@@ -215,7 +216,9 @@ def _new_topic_target(options: SinkOptions, schema: StructType, name: str) -> De
         raise InvalidArgument('sequenceBy orders the changes of a key; also set .option("key", "id")')
     if options.key is None and looks_like_kafka(_drop_columns(schema, options.delete_column)):
         return _kafka_target(options, schema, f"topic {name!r}, created from Kafka's columns,", is_new=True)
-    return _new_schema_target(options, schema)
+    target = _new_schema_target(options, schema)
+    check_exact_key(target.target_schema, target.key)  # a stream would create its store and topic only in its tasks
+    return target
 
 
 def _new_schema_target(options: SinkOptions, schema: StructType) -> Destination:

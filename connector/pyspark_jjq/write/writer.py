@@ -36,13 +36,16 @@ from jjq.integration import (
     WrittenTopic,
     check_may_change,
     check_name,
+    check_user_metadata,
     counted,
+    end_statement,
+    in_statement,
     visible_name,
 )
 from pyspark_jjq.errors import message_first
 from pyspark_jjq.options.parse import SinkOptions, parse_sink
 from pyspark_jjq.session_tables import options_for_write
-from pyspark_jjq.stores import freeze_gc, open_store, with_retries
+from pyspark_jjq.stores import find_topic, freeze_gc, open_store, with_retries
 from pyspark_jjq.stream_partitioning import STREAM_COLUMNS_OPTION
 from pyspark_jjq.unrecorded_offsets import warn_if_expected
 from pyspark_jjq.versions import DataSourceStreamArrowWriter
@@ -62,6 +65,7 @@ from pyspark_jjq.write.query_records import (
     with_output,
     written_topic,
 )
+from pyspark_jjq.write.stream_tables import apply_stream_settings
 from pyspark_jjq.write.task_output import TaskOutput, WriteOutput, files_of, stage_messages, write_task
 from pyspark_jjq.write.transactions import batch_owner
 from pyspark_jjq.write.validation import resolve_destination
@@ -71,10 +75,12 @@ log = logging.getLogger("jjq.spark")
 _PRIVATE_OPTIONS = (RUN_OPTION, SOURCE_OPTION, STREAM_COLUMNS_OPTION)
 
 
-def run_task(target: Destination, batches: Iterator[pa.RecordBatch], streaming: bool) -> TaskOutput:
-    """Write the rows of one task.
+def run_task(
+    target: Destination, batches: Iterator[pa.RecordBatch], write_id: uuid.UUID, streaming: bool
+) -> TaskOutput:
+    """Write the rows of one task. `write_id` is the random ID of its writer object.
 
-    Files record their batch, so that maintenance can distinguish abandoned attempts from pending commits.
+    Files record their statement and batch, by which those of lost attempts are told from those of pending commits.
     """
     context = TaskContext.get()
     assert context is not None
@@ -99,10 +105,12 @@ def run_task(target: Destination, batches: Iterator[pa.RecordBatch], streaming: 
         owner = _stream_owner(query_id, batch)
         dead_letter_source = DeadLetterSource(writer, batch)
 
+    statement_id = _statement_id(write_id, batch if streaming else None)
+
     def store() -> Store:
         if streaming:
-            return store_for_stream(target, batch or 0, writer, query_id)
-        return open_store(target.options.path)
+            return in_statement(store_for_stream(target, batch or 0, writer, query_id), statement_id)
+        return in_statement(open_store(target.options.path), statement_id)
 
     has_null_rows = False
 
@@ -130,7 +138,13 @@ def run_task(target: Destination, batches: Iterator[pa.RecordBatch], streaming: 
         has_null_rows=has_null_rows,
         session=TaskSession.of(context.getLocalProperty),
         query_info=names,
+        statement_id=statement_id,
     )
+
+
+def _statement_id(write_id: uuid.UUID, micro_batch: int | None) -> str:
+    """Return the ID of a batch write or micro-batch. Spark's API would allow one writer for several micro-batches."""
+    return uuid.uuid5(write_id, str(micro_batch)).hex
 
 
 def _dead_letter_source(owner: StageOwner) -> DeadLetterSource:
@@ -247,14 +261,27 @@ def commit_messages(
     return output.topics
 
 
-def abort_messages(target: Destination, messages: Sequence[WriterCommitMessage | None]) -> None:
-    """Discard a failed write's staged files and hidden topic. Maintenance removes whatever remains."""
+def _remove_other_attempts(store: Store, messages: Sequence[WriterCommitMessage | None]) -> None:
+    """End a committed write's statement. A task's attempts all write to the same topics."""
+    if statement_id := _first_output(messages).statement_id:
+        end_statement(store, statement_id, (file.topic_id for file in files_of(messages)))
+
+
+def abort_messages(target: Destination, messages: Sequence[WriterCommitMessage | None], statement_id: str) -> None:
+    """Discard a failed write's hidden topic, and the files of all its attempts. Maintenance removes whatever remains."""
     files = files_of(messages)
-    if files or target.plan.hidden_topic:
-        try:
-            target.plan.abort(open_store(target.options.path), files)
-        except JjqError as error:  # do not mask the error that failed the write
+    try:
+        store = open_store(target.options.path)
+        topics = [find_topic(store, name) for name in (target.options.topic, target.options.dead_letter) if name]
+    except JjqError as error:  # do not mask the error that failed the write
+        if files or target.plan.hidden_topic:
             log.warning("%s of a failed write left for maintenance: %s", counted(len(files), "staged file"), error)
+        return
+    topic_ids = [file.topic_id for file in files]
+    topic_ids += [topic.id for topic in topics if topic is not None]
+    # Without the adapter, a micro-batch is aborted by another writer object than the one that its tasks had.
+    end_statement(store, _first_output(messages).statement_id or statement_id, topic_ids)
+    target.plan.abort(store, files)
 
 
 def sink_options(raw_options: Mapping[str, str], schema: StructType) -> SinkOptions:
@@ -266,6 +293,7 @@ def sink_options(raw_options: Mapping[str, str], schema: StructType) -> SinkOpti
     takes_any_name = options.is_per_table and options.batch_id is not None  # as Delta Lake's txnAppId does
     if options.writer_id is not None and not takes_any_name:
         check_name(options.writer_id, "writer")
+    check_user_metadata(options.user_metadata)
     return options
 
 
@@ -327,6 +355,7 @@ class BatchWriter(DataSourceArrowWriter):
         running_query_ids: Sequence[str] = (),
     ) -> None:
         """Validate and plan the write, and create a missing topic unless the write is an overwrite."""
+        self.write_id = uuid.uuid4()
         self.running_query_ids = running_query_ids
         # `write_batches` names the run, which the tasks of Spark Connect do not know.
         self.run: QueryRun | None = None
@@ -355,7 +384,7 @@ class BatchWriter(DataSourceArrowWriter):
 
     @message_first()
     def write(self, iterator: Iterator[pa.RecordBatch]) -> TaskOutput:
-        return run_task(self.target, iterator, streaming=False)
+        return run_task(self.target, iterator, self.write_id, streaming=False)
 
     @message_first()
     def commit(self, messages: list[WriterCommitMessage | None]) -> None:
@@ -370,6 +399,7 @@ class BatchWriter(DataSourceArrowWriter):
         if batch is not None and record is not None:
             warning = self._find_repeat_warning(store, messages, batch, record)
         written_topics = commit_messages(self.target, store, messages, batch, record)
+        _remove_other_attempts(store, messages)
         if warning is not None:
             log.warning("%s", warning)
         if progress is not None:
@@ -426,7 +456,7 @@ class BatchWriter(DataSourceArrowWriter):
         return WriterBatch(writer, batch, query_id, run_id, rows_may_differ=may_differ, retry=with_retries), record
 
     def abort(self, messages: list[WriterCommitMessage | None]) -> None:
-        abort_messages(self.target, messages)
+        abort_messages(self.target, messages, _statement_id(self.write_id, None))
 
 
 class StreamWriter(DataSourceStreamArrowWriter):
@@ -447,6 +477,7 @@ class StreamWriter(DataSourceStreamArrowWriter):
         `is_first` marks the first micro-batch of a run of `toTable`, for which Spark has created a missing table.
         """
         self.logged_batch = LoggedBatch.from_option(raw_options.get(SOURCE_OPTION))
+        self.write_id = uuid.uuid4()
         self.is_table = is_table
         self.is_first = is_first
         self.running_query_ids = running_query_ids
@@ -456,6 +487,8 @@ class StreamWriter(DataSourceStreamArrowWriter):
         check_appends(options, only_appends=not overwrite)
         if options.batch_id is not None:
             raise InvalidArgument("batchId is for batch writes: in a stream Spark numbers the batches; remove it")
+        if is_first and is_table:
+            apply_stream_settings(options)
         target = resolve_destination(options, schema, streaming=True, overwrite=overwrite)
         self.target = replace(target, details=WriteDetails("stream overwrite" if overwrite else "stream"))
         if overwrite and self.target.key:
@@ -469,7 +502,7 @@ class StreamWriter(DataSourceStreamArrowWriter):
 
     @message_first()
     def write(self, iterator: Iterator[pa.RecordBatch]) -> TaskOutput:
-        return run_task(self.target, iterator, streaming=True)
+        return run_task(self.target, iterator, self.write_id, streaming=True)
 
     @message_first()
     def commit(self, messages: list[WriterCommitMessage | None], batchId: int) -> None:
@@ -511,6 +544,8 @@ class StreamWriter(DataSourceStreamArrowWriter):
             first_start = FirstStart(writer, query_id, record, logged_batch, self.running_query_ids)
             warning = first_start.find_warning(store, is_keyed=bool(self.target.key))
         commit_messages(self.target, store, messages, batch, record)
+        if files_of(messages):  # a small micro-batch saves this request; maintenance knows that it has been committed
+            _remove_other_attempts(store, messages)
         if warning is not None:
             log.warning("%s", warning)
         if not logged_batch.offsets:
@@ -521,7 +556,7 @@ class StreamWriter(DataSourceStreamArrowWriter):
         return not any(offsets.end for offsets in with_retries(topic.offsets))
 
     def abort(self, messages: list[WriterCommitMessage | None], batchId: int) -> None:
-        abort_messages(self.target, messages)
+        abort_messages(self.target, messages, _statement_id(self.write_id, batchId))
 
 
 def warn_if_new(topic: Topic) -> None:

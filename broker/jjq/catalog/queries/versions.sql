@@ -18,6 +18,12 @@ INSERT INTO version_details VALUES (:origin, :number, :command, :inserted, :upda
 SELECT number, command, inserted, updated, deleted, statement_id FROM version_details
 WHERE origin = :origin AND number >= :oldest AND (:statement_id = '' OR statement_id = :statement_id)
 
+-- name: add_version_user_metadata
+INSERT INTO version_user_metadata VALUES (:origin, :number, :user_metadata)
+
+-- name: version_user_metadata
+SELECT number, user_metadata FROM version_user_metadata WHERE origin = :origin AND number >= :oldest
+
 -- name: thin_versions
 -- Keeps the last 1,000 versions, and the last 500 that did more than append, each with the one before it.
 DELETE FROM versions WHERE origin = :origin

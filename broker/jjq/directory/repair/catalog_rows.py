@@ -119,7 +119,7 @@ def restore_writer(catalog: Catalog, writer: WriterInfo, batches: Mapping[int, K
 # Like cursors, these tables cannot be rebuilt from files, so they are copied from an older catalog.
 _COPIED_TABLES = (
     *("channels", "channel_partitions", "channel_leases", "versions", "version_details", "feed_versions"),
-    *("objects", "object_references", "pushed", "pipes", "pipe_positions", "pipe_rescues"),
+    *("version_user_metadata", "objects", "object_references", "pushed", "pipes", "pipe_positions", "pipe_rescues"),
 )
 _STALE_PIPE = (
     "the catalog was rebuilt, so the pipe's position may not match its target; run `jjq pipe rebuild`, "

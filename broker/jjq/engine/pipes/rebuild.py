@@ -394,6 +394,7 @@ def _move_past_used_offsets(context: Context, draft: TopicRow, gap: int, cleanup
         exist_ok=False,
         settings={},
         defaults=source.config,
+        earlier_key_fields=topics.key_fields(source.row),
         stored_state=state,
     )
     cleanup.callback(_discard_draft, context, copy.id)

@@ -14,6 +14,7 @@ import pyarrow as pa
 from jjq.access.partitioning import route_rows, to_physical_table
 from jjq.access.stage import STAGED_KEYS, CommitRequest, Stage
 from jjq.access.topic_state import TopicState
+from jjq.catalog import ended_statements
 from jjq.catalog.continuations import successor
 from jjq.catalog.rows import Positions, Statements, already_committed_error
 from jjq.columns.declared_key import DELETED
@@ -22,13 +23,23 @@ from jjq.columns.frames import check_arrays
 from jjq.config import TopicConfig
 from jjq.engine import topics
 from jjq.engine.write.repeats import find_renamed_repeat, find_repeat, skip_repeat
-from jjq.errors import JjqError, StagedFileMissing, TopicDeleted
-from jjq.history.versions import Change
-from jjq.model import DRAFT_PREFIX, Commit, MergingFile, StagedFile, StagedRows, TopicRow, is_replaced, visible_name
+from jjq.errors import InvalidArgument, JjqError, StagedFileMissing, TopicDeleted
+from jjq.history.versions import Change, check_statement_id
+from jjq.model import (
+    DRAFT_PREFIX,
+    Commit,
+    MergingFile,
+    StagedFile,
+    StagedRows,
+    TopicRow,
+    is_id,
+    is_replaced,
+    visible_name,
+)
 from jjq.plans.copies import stage_records
 from jjq.storage.bucket.cold import staged_key
 from jjq.storage.context import Context
-from jjq.storage.contracts import CommitBatch
+from jjq.storage.contracts import CommitBatch, FileOwner
 from jjq.storage.stage_writer import PartitionWriter, read_each_staged, read_staged
 
 INLINE_BYTES = 1 << 20  # what the engine's own stages keep in memory, where a commit accepts that
@@ -36,9 +47,16 @@ INLINE_BYTES = 1 << 20  # what the engine's own stages keep in memory, where a c
 
 class EngineStage(Stage):
     def __init__(
-        self, context: Context, default_partition: int = 0, owner: tuple[str, int] | None = None, inline_bytes: int = 0
+        self,
+        context: Context,
+        default_partition: int = 0,
+        owner: tuple[str, int] | None = None,
+        inline_bytes: int = 0,
+        statement_id: str | None = None,
     ) -> None:
         super().__init__(context, default_partition, owner)
+        check_statement_id(statement_id)
+        self._file_owner = FileOwner(self._owner, statement_id)
         self._inline_bytes = inline_bytes if context.sink.takes_rows else 0
         self._context = context
         self._writers: dict[tuple[str, int], PartitionWriter] = {}
@@ -102,7 +120,7 @@ class EngineStage(Stage):
             writer.finish()  # a file has only one schema
             writer = None
         if writer is None:
-            writer = PartitionWriter(self._context.sink, row, partition, self._owner, self._finished_files, config)
+            writer = PartitionWriter(self._context.sink, row, partition, self._file_owner, self._finished_files, config)
             self._writers[row.id, partition] = writer
         writer.add(batch)
 
@@ -136,7 +154,9 @@ class EngineStage(Stage):
                     writer.finish_in_memory()
                 else:
                     writer.finish()
-            self._finished_files[:] = self._context.sink.persist(self._finished_files)
+            self._finished_files[:] = self._context.sink.persist(self._finished_files, self._file_owner)
+            if self._finished_files:
+                ended_statements.check_running(self._context.catalog.driver, self._file_owner.statement_id)
         texts = {version: schema_to_text(schema) for version, schema in self._proposed_schemas.items()}
         files: list[StagedFile] = []
         for file in self._finished_files:
@@ -211,6 +231,17 @@ def commit(
     if transaction is None:  # another attempt has committed this batch meanwhile
         return skip_repeat(context, request, positions)
     return Commit(positions, transaction=transaction)
+
+
+def end_statement(context: Context, statement_id: str, topic_ids: Sequence[str]) -> None:
+    """See `Backend.end_statement`. A stage checks for the end after it has written, so one side sees the other."""
+    context.check_open(write=True)
+    unchecked_ids: list[object] = [statement_id, *topic_ids]
+    if not all(isinstance(text, str) and is_id(text) for text in unchecked_ids):
+        raise InvalidArgument("the ID of a statement or topic is 32 hexadecimal digits")
+    ended_statements.record_end(context.catalog.driver, statement_id)
+    if topic_ids:
+        context.sink.discard_statement(statement_id, topic_ids)
 
 
 def commit_moved(

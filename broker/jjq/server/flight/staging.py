@@ -12,6 +12,7 @@ from jjq.access.stage import Stage
 from jjq.base.checks import check_int
 from jjq.errors import InvalidArgument, JjqError, StoreError, TopicDeleted
 from jjq.model import Slice, StagedFile, check_name
+from jjq.server.auth.guard import PERMISSION_FOR
 from jjq.server.flight.actions import FlightCall, action, check_list
 from jjq.server.operations import staging
 from jjq.server.operations.internals import internals, successor_of
@@ -77,12 +78,14 @@ class StageHandle:
                 self.stage.abandon()
 
 
-def stage_of(call: FlightCall, handle: int, owner: Any = None, inline_bytes: int = 0) -> StageHandle:
+def stage_of(
+    call: FlightCall, handle: int, owner: Any = None, inline_bytes: int = 0, statement_id: Any = None
+) -> StageHandle:
     """Return a stage, creating it on first use."""
     owner_key: Any = tuple(owner) if isinstance(owner, list) else owner  # validated by the stage
     inline_bytes = min(inline_bytes, MAX_INLINE_BYTES)
     return call.require_session().handle(
-        handle, StageHandle, lambda: StageHandle(call.store.stage(owner=owner_key, inline_bytes=inline_bytes))
+        handle, StageHandle, lambda: StageHandle(call.store.backend.stage(0, owner_key, inline_bytes, statement_id))
     )
 
 
@@ -172,6 +175,13 @@ def fill_draft(call: FlightCall, topic_id: Any, source_id: Any, parts: Any, orig
 @action
 def discard(call: FlightCall, staged: Sequence[str]) -> None:
     call.store.discard(staged_files(call, staged))
+
+
+@action
+def end_statement(call: FlightCall, statement_id: Any, topic_ids: Any) -> None:
+    """Remove the uncommitted files that were staged with this ID. Only the statement's own tasks know it."""
+    call.caller.require_somewhere(PERMISSION_FOR["commit"])
+    call.store.backend.end_statement(statement_id, check_list(topic_ids, "topic_ids"))
 
 
 def staged_files(call: FlightCall, staged: Sequence[str]) -> list[StagedFile]:

@@ -401,7 +401,8 @@ def _stage(call: FlightCall, args: Mapping[str, Any], upload: FlightUpload) -> N
     expected_rows = check_int(args.get("rows"), "rows")
     with call.session:
         inline_bytes = check_int(args.get("inline_bytes", 0), "inline_bytes")
-        handle = stage_of(call, check_int(args.get("handle"), "handle"), args.get("owner"), inline_bytes)
+        handle_number = check_int(args.get("handle"), "handle")
+        handle = stage_of(call, handle_number, args.get("owner"), inline_bytes, args.get("statement_id"))
 
         def write(batch: pa.RecordBatch) -> None:
             call.caller.charge_rate_limit(batch.num_rows, buffer_bytes(batch))

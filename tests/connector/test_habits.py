@@ -30,7 +30,7 @@ def initial_offset(store, **options):
 def test_a_streams_offsets_bound_a_read_of_the_same_topic(store, text):
     topic = store.create_topic("t", schema={"n": int}, partitions=2)
     topic.push({"n": 1})
-    reported = initial_offset(store)
+    reported = initial_offset(store, startingOffsets="latest")
     topic.push({"n": 2})
     assert Frame(store, topic="t", startingOffsets=text(reported)).rows() == [{"n": 2}]
     assert Frame(store, topic="t", endingOffsets=text(reported)).rows() == [{"n": 1}]

@@ -142,7 +142,7 @@ def test_read_returns_the_requested_range(
     if kind == "schema":
         options["metadata"] = "_partition,_offset"
     read = read_batch if mode == "batch" else read_available
-    begin = start.offsets or both(EARLIEST if mode == "batch" else END)
+    begin = start.offsets or both(END if (mode, kind) == ("stream", "none") else EARLIEST)
     if mode == "batch" and start.named and end.named and any(begin[p] > end.offsets[p] for p in PARTITIONS):
         with pytest.raises(InvalidArgument, match="before it starts at"):
             read(stores[kind], options)

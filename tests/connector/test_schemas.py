@@ -145,7 +145,7 @@ def test_merge_schema_adds_the_columns_of_an_empty_frame(store: jjq.Store) -> No
 def test_a_stream_of_several_topics_survives_new_columns(store: jjq.Store) -> None:
     for topic in ("eu", "us"):
         write(store, {"a": [1]}, topic=topic)
-    running = stream(store, subscribe="eu, us,")
+    running = stream(store, subscribe="eu, us,", startingOffsets="latest", failOnNewColumns=False)
     start = running.initialOffset()
     write(store, {"a": [2]}, topic="eu")
     write(store, {"a": [3], "b": [4]}, topic="us", mergeSchema="true")

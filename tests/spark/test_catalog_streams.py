@@ -109,7 +109,7 @@ def test_ordered_table_below_its_minimum_is_read_with_the_others(session, store)
 
 def test_table_continues_a_checkpoint_of_the_format_up_to_an_ending(session, store, tmp_path):
     session.conf.set(ADAPTER_SETTING, False)
-    catch_up(session.readStream.format("jjq").load(store.location, topic="clicks"), tmp_path)
+    catch_up(session.readStream.format("jjq").load(store.location, topic="clicks", startingOffsets="latest"), tmp_path)
     store.topic("clicks").push_many([{"id": n} for n in range(3, 7)], partition=1)
     reader = session.readStream.options(maxOffsetsPerTrigger=2, endingOffsets='{"clicks":{"0":6,"1":5}}')
     query = catch_up(reader.table("streams.clicks"), tmp_path)

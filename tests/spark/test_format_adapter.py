@@ -61,12 +61,12 @@ def test_a_pattern_has_limits_and_a_closing_batch(own, store, tmp_path):
     assert max(progress.numInputRows for progress in query.recentProgress) <= 3
 
 
-def test_a_stream_starts_at_the_end_by_default(own, store, tmp_path):
+def test_a_stream_starts_at_the_earliest_record_by_default(own, store, tmp_path):
     source = own.readStream.format("jjq").load(store.location, topic="t")
     finish(source, store, tmp_path / "checkpoint")
     store.topic("t").push({"n": 3, "word": "c"})
     finish(source, store, tmp_path / "checkpoint")
-    assert stored(store) == [(3, "c")]
+    assert stored(store) == [(0, "a"), (1, "b"), (2, "a"), (3, "c")]
 
 
 @pytest.mark.parametrize("order", [(True, False, True), (False, True, False)])

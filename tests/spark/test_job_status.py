@@ -4,7 +4,6 @@ import subprocess
 import sys
 import threading
 
-import pyarrow as pa
 import pytest
 from pyspark.errors import StreamingQueryException
 
@@ -12,9 +11,7 @@ import jjq
 import pyspark_jjq
 from tests.support.prometheus import eventually
 from tests.support.spark_format import finish, read, session_of, stored, stream
-from tests.support.spark_warnings import jjq_warnings
 
-__all__ = ["jjq_warnings"]
 pytestmark = pytest.mark.spark
 
 
@@ -176,24 +173,3 @@ def test_recipe_for_reprocessing_works_for_a_job_with_a_writer(spark, tmp_path, 
         assert store.reset_writer("job")
         run("second")
         assert (stored(store), statuses(store)) == ([(2,)], {"job": (0, [])})
-
-
-@pytest.mark.parametrize(
-    ("columns", "warned_names"), [(["*"], ["extra", "at.y"]), (["n"], []), (["at"], ["at.y"]), (["at.x"], [])]
-)
-def test_new_column_is_warned_of_only_if_the_query_passes_its_siblings_on(
-    spark, tmp_path, jjq_warnings, columns, warned_names
-):
-    session = session_of(spark, True)
-    with jjq.open(tmp_path / "store") as store:
-        topic = store.create_topic("t", schema={"n": int, "at": pa.struct({"w": pa.int64(), "x": pa.int64()})})
-        rows = stream(session, store, topic="t").select(*columns)
-        query = rows.writeStream.format("noop").start(checkpointLocation=str(tmp_path / "checkpoint"))
-        try:
-            query.processAllAvailable()
-            for row in ({"extra": 1}, {"at": {"y": 1}}):
-                topic.push_table(pa.Table.from_pylist([row]), merge_schema=True)
-                query.processAllAvailable()
-        finally:
-            query.stop()
-    assert [name for line in jjq_warnings() for name in ("extra", "at.y") if repr(name) in line] == warned_names

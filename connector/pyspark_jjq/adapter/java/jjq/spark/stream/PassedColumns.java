@@ -35,7 +35,6 @@ import org.apache.spark.sql.types.StructType;
  *
  * <p>A path is a list of names. The sources of a column are the paths that it is computed from.
  */
-@SuppressWarnings({"cast", "unchecked"})
 final class PassedColumns {
   private final TopicStream stream;
   private final Map<Object, String> scanNames = new HashMap<Object, String>(); // by expression ID
@@ -63,6 +62,7 @@ final class PassedColumns {
   }
 
   /** Returns the sources of each column of a plan's output, by expression ID. */
+  @SuppressWarnings("cast")
   private Map<Object, Object> outputSources(LogicalPlan node) {
     if (node instanceof StreamingDataSourceV2ScanRelation
         && ((StreamingDataSourceV2ScanRelation) node).stream() == stream) {
@@ -116,6 +116,7 @@ final class PassedColumns {
   }
 
   /** A union matches the columns of its inputs by position. */
+  @SuppressWarnings("unchecked")
   private Map<Object, Object> unionSources(LogicalPlan union) {
     Map<Object, Object> output = new HashMap<Object, Object>();
     List<?> columns = PlanNodes.list(union.output());
@@ -138,6 +139,7 @@ final class PassedColumns {
         && !(((Expression) column).dataType() instanceof NumericType);
   }
 
+  @SuppressWarnings("unchecked")
   private Set<Object> sources(Expression expression, Map<Object, Object> input) {
     Set<Object> sources = new HashSet<Object>();
     if (expression instanceof Attribute) {
@@ -156,6 +158,7 @@ final class PassedColumns {
   }
 
   /** Returns the path of the stream's column or field that an expression names, or null. */
+  @SuppressWarnings("cast")
   private List<Object> path(Expression expression) {
     if (expression instanceof Attribute) {
       Object name = scanNames.get(((Attribute) expression).exprId());
@@ -188,6 +191,7 @@ final class PassedColumns {
     return ids;
   }
 
+  @SuppressWarnings("unchecked")
   private static Set<Object> allOf(Map<Object, Object> sourcesById) {
     Set<Object> paths = new HashSet<Object>();
     for (Object sources : sourcesById.values()) {

@@ -232,16 +232,12 @@ def lagging(store, monkeypatch):
     return at
 
 
-def stream_warnings(caplog):
-    return sum(record.name == "jjq.spark" for record in caplog.records)
-
-
 def remaining(reader, at):
     return [value for batch in readers.drain(reader, at)[1] for value in values(batch)]
 
 
 @pytest.mark.parametrize("change", ["delete", "revert", "overwrite", "backlog", "available now"])
-def test_stream_that_finishes_a_replaced_topic_warns_of_a_redaction(store, lagging, change, caplog):
+def test_stream_that_finishes_a_replaced_topic_gets_no_redacted_value(store, lagging, change):
     reader = skipping(store, maxOffsetsPerTrigger=1, **{"eventTimeOrder": "_timestamp"} if change == "backlog" else {})
     if change == "available now":
         reader.prepareForTriggerAvailableNow()
@@ -253,16 +249,14 @@ def test_stream_that_finishes_a_replaced_topic_warns_of_a_redaction(store, laggi
     if change == "revert":
         store.revert_topic("t")
     redact(store, "id = 7")
-    assert values(first) + remaining(reader, at) == [5, 7, 9]
-    assert stream_warnings(caplog) == 1
+    assert values(first) + remaining(reader, at) == [5, None, 9]
 
 
-def test_erasing_replaced_topics_keeps_redacted_values_from_a_lagging_stream(store, lagging, caplog):
+def test_erasing_replaced_topics_keeps_redacted_values_from_a_lagging_stream(store, lagging):
     store.delete_rows("t", "id = 1")
     redact(store, "id = 7")
     store.erase_replaced("t")
     assert remaining(skipping(store), lagging) == [5, None, 9]
-    assert stream_warnings(caplog) == 0
 
 
 def test_redaction_hides_no_overwritten_row_from_a_lagging_stream(store, lagging):

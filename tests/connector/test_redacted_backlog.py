@@ -4,7 +4,6 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.engine.redaction.run import Redaction
 from pyspark_jjq import DefaultSource
 from tests.support.connector_broker import broker  # noqa: F401 - a fixture
 from tests.support.readers import advance, drain, location_option, rows
@@ -82,7 +81,7 @@ def test_task_reports_a_redaction_after_the_last_range_was_planned(store, open_s
 
 
 def test_redaction_that_began_before_the_backlog_is_a_loss(store, open_stream):
-    steps = Redaction(store.backend.context, store.topic("t"), "id IN (3, 50)", ["at"]).steps(False)
+    steps = store.backend.redact("t", "id IN (3, 50)", ["at"], False)
     next(step for step in steps if step.records)
     store.redact("t", "id = 4", columns=["at"])
     reader = open_stream()

@@ -10,8 +10,10 @@ from jjq import recovery
 from tests.support.cold import evict_everything, maintain
 from tests.support.crashes import copy_store, dies
 from tests.support.redaction import (
+    add_copies,
     add_sealed,
     email,
+    emails,
     files_with,
     people,
     records,
@@ -48,6 +50,50 @@ def test_no_file_or_refreshed_backup_keeps_the_values(tmp_path, cold):
     with rebuilt(path) as store:
         assert records(store) == expected
         assert_intact(store)
+
+
+@pytest.mark.parametrize("cold", [False, True])
+def test_no_file_of_a_replaced_topic_or_dead_letter_keeps_the_values(tmp_path, cold):
+    path = tmp_path / "store"
+    with jjq.open(path, maintenance=False) as store:
+        if cold:
+            store.set_cold_store((tmp_path / "bucket").as_uri())
+        version = visits(store).versions()[0].version
+        if cold:
+            evict_everything(store)
+        add_copies(store)
+        maintain(store)
+        assert store.redact("visits", "user = 117") == 2
+        maintain(store)
+        expected = [None if user == 117 else email(user) for user in [*range(301), 117]]
+        assert emails(store, version=version) == expected
+    recovery.backup(path, tmp_path / "backup")
+    assert files_with(email(117), tmp_path) == []
+    with rebuilt(path) as store:
+        assert email(117) not in store.revert_topic("visits", force=True).read().read_all()["email"].to_pylist()
+        assert_intact(store)
+
+
+@pytest.mark.slow
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("first_change", range(1, 13))
+def test_a_killed_redaction_of_copies_can_be_finished(tmp_path, first_change):
+    def redact():
+        with jjq.open(path, maintenance=False) as store:
+            store.redact("visits", "user = 117")
+
+    with jjq.open(tmp_path / "original", maintenance=False) as store:
+        visits(store)
+        add_copies(store)
+    for change in itertools.count(first_change, 12):
+        path = copy_store(tmp_path / "original", tmp_path / str(change))
+        if not dies(redact, change):
+            break
+        with jjq.open(path, maintenance=False) as store:
+            store.redact("visits", "user = 117")
+            maintain(store)
+            assert_intact(store)
+        assert files_with(email(117), path) == []
 
 
 def test_nested_values_and_the_padding_of_other_segments_are_erased(tmp_path):

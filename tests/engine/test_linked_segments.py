@@ -86,7 +86,8 @@ def test_an_erased_value_survives_through_no_link(store, how):
         store.delete_rows("t", "name = 'secret'")
     elif how == "redact":
         store.redact("t", "name = 'secret'", columns=["name"])
-    store.erase_replaced("t")
+    if how != "redact":
+        store.erase_replaced("t")
     maintain(store)
     assert files_with(Path(store.location), b"secret") == []
     assert contents(store)["name"].drop_null().to_pylist() == ["other", "b", "other"]

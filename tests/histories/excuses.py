@@ -182,16 +182,6 @@ def read_of_erased_topic(case):
     return (case.call.view is View.PAST or finishes_replaced_topic) and case.may_lack_replaced_topic()
 
 
-@excuse("Replaced topics keep redacted values", Read, {"stale"})
-def redacted_after_swap(case):
-    redaction = case.finding.redaction
-    if redaction is None or not case.history.between(0, redaction.ended, SWAPS):
-        return False
-    later = case.history.between(redaction.ended, case.call.ended)
-    finishes_replaced_topic = "omits" in allowed(case.call.guarantee, Kind.REPLACE, True)
-    return case.call.view is View.PAST or finishes_replaced_topic or any(write.restores for write in later)
-
-
 @excuse("Undoing a new column stops a Spark stream", Read, {"schema_mismatch"})
 def undone_column(case):
     is_stream = case.call.guarantee.startswith("Spark stream")

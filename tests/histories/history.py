@@ -153,7 +153,8 @@ class Write(Call):
     kind: Kind
     effects: list[Effect] = field(default_factory=list)
     restores: bool = False  # its rows have been in the table before
-    redacted: State = frozenset()
+    redacted: State = frozenset()  # in the table and its earlier versions
+    redacted_ids: frozenset[int] = frozenset()  # it may also erase other rows with these
     is_forced: bool = False  # it gives up concurrent appends
     is_gradual: bool = False  # it removes its rows in any number of steps
 
@@ -223,7 +224,6 @@ class Finding(NamedTuple):
     call: Call
     detail: str = ""
     excuse: str | None = None
-    redaction: Write | None = None  # whose values the call has shown
 
     @property
     def symptom(self) -> str:

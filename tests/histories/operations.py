@@ -20,7 +20,7 @@ import pyarrow as pa
 import jjq
 from jjq import migration, recovery
 from tests.histories.clients import TOPIC
-from tests.histories.history import Effect, Kind, Record, Row, ids_of
+from tests.histories.history import Effect, Kind, Record, Row, State, ids_of
 from tests.histories.kafka_client import KafkaClient, checked
 from tests.histories.rows import EPOCH, KEYED, METADATA, RAW, SHAPES, TYPED, json_of, row_of, table_of
 from tests.histories.writer import (
@@ -410,11 +410,23 @@ def empty(w: Writer) -> None:
 @operation(OWNER, 0.3, (TYPED, RAW), may_race=SHAPES)
 def redact(w: Writer) -> None:
     with w.write(Kind.REDACT) as call:
-        call.redacted = frozenset(map(row_of, table_of(w.topic(), where=w.where(w.days[0]))))
+        call.redacted = _rows_of_all_versions(w.topic(), w.where(w.days[0]))
         if w.site.shape == RAW:  # its values can only be erased whole, and the rules could not identify those
+            call.redacted_ids = frozenset(ids_of(w.days[0]))  # a stream may still read a retired topic
             w.store.redact(TOPIC, w.where(w.days[0]), columns=["_headers"])
         elif call.redacted:
             w.store.redact(TOPIC, f"n IN ({', '.join(str(row.n) for row in call.redacted)})", columns=["note"])
+
+
+def _rows_of_all_versions(topic: jjq.Topic, where: str) -> State:
+    """Returns the matching rows of a topic, and of the last version of each replaced topic that is still kept."""
+    rows = table_of(topic, where=where)
+    last_versions = {version.topic_id: version.version for version in reversed(topic.versions()) if version.readable}
+    last_versions.pop(topic.id, None)
+    for version in last_versions.values():
+        with contextlib.suppress(jjq.DataLoss, jjq.TopicDeleted):
+            rows += table_of(topic, where=where, version=version)
+    return frozenset(map(row_of, rows))
 
 
 @operation(OWNER, 0, may_die=False)
@@ -495,6 +507,15 @@ def add_partition(w: Writer) -> None:
 def erase_replaced(w: Writer) -> None:
     with w.write(Kind.ERASE):
         w.store.erase_replaced(TOPIC)
+
+
+@operation(OWNER, 0.5, (TYPED, RAW), may_race=SHAPES)
+def vacuum(w: Writer) -> None:
+    """Only scripts run this on a keyed topic, because the rules do not know what a base hides from readers of the log."""
+    if w.site.is_cold:  # the backup needs old objects
+        w.backed_up = None
+    with w.write(Kind.ERASE):
+        w.store.vacuum(TOPIC, 0)
 
 
 @operation(WRITER, 0)

@@ -137,10 +137,14 @@ class _Judge:
         return {state - expired for state in self.timeline.during(read)}
 
     def check_redactions(self, read: Read, first: Read) -> Iterator[Finding]:
-        redactions = [write for write in self.history.attempts if write.redacted and write.began <= read.ended]
+        redactions = [
+            write for write in self.history.attempts if write.kind is Kind.REDACT and write.began <= read.ended
+        ]
         erased = {record.row for record in read.records if record.is_erased}
         intact = {record.row for record in read.records if record.is_erased is False}
-        wrongly_erased = erased.difference(*(write.redacted for write in redactions))
+        redacted_ids = frozenset().union(*(write.redacted_ids for write in redactions))
+        wrongly_erased = {row for row in erased if row.id not in redacted_ids}
+        wrongly_erased.difference_update(*(write.redacted for write in redactions))
         if wrongly_erased:
             yield Finding(5, "erases", read, str(wrongly_erased))
         for write in redactions:
@@ -148,7 +152,7 @@ class _Judge:
             is_undone = write.error or self.history.between(write.ended, read.ended, [Kind.ROLL_BACK])
             if shown and write.ended < read.began and not is_undone:
                 rule = 3 if read.view is View.REPLICA else 1
-                finding = Finding(rule, "stale", read, f"values of {shown}", redaction=write)
+                finding = Finding(rule, "stale", read, f"values of {shown}")
                 yield self.judged(finding, [write] if first.began <= write.ended else [])
 
     # Rule 2

@@ -67,7 +67,7 @@ def test_a_backup_has_no_push_without_the_earlier_ones(sites, monkeypatch):
 
 def test_a_correction_during_a_redaction_keeps_the_rules(sites, monkeypatch):
     with two_writers(sites("directory", shape=RAW, partitions=2)) as (owner, other):
-        before_next(monkeypatch, Redaction, "_save_state", lambda: other.run_now("delete_day"))
+        before_next(monkeypatch, Redaction, "save_state", lambda: other.run_now("delete_day"))
         owner.run_now("redact")
 
 
@@ -144,3 +144,14 @@ def test_readers_keep_the_rules_through_several_changes(sites, shape, is_marked,
 def test_consumers_keep_the_rules_through_a_recovery(sites, reader, steps):
     site = sites("directory", shape=RAW, partitions=2)
     check(run_script(site, [READERS[reader](0, False)], f"{DAYS} read {steps} {DAYS} read read read delete_day read"))
+
+
+@pytest.mark.parametrize("shape", [TYPED, RAW])
+def test_redaction_reaches_earlier_versions_and_their_restore(sites, shape):
+    site = sites("directory", shape=shape, partitions=2)
+    readers = [reader(0, False) for reader in READERS.values() if reader.guarantee == "Table at a version"]
+    check(
+        run_script(
+            site, readers, "0 push_atomically 1 push_many bookmark read delete_day 0 push_many redact read restore read"
+        )
+    )

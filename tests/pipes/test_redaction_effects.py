@@ -8,7 +8,7 @@ from jjq.api.redaction import run_steps
 from jjq.base.clock import now_us
 from jjq.config import DAY_US
 from jjq.engine.maintenance.run import Maintenance
-from jjq.engine.redaction.run import Redaction
+from jjq.engine.redaction.tables import TableRedaction
 from tests.support.redaction import (
     files_with,
     records,
@@ -57,7 +57,7 @@ def test_an_older_value_that_becomes_current_is_reported_even_after_an_interrupt
     topic = store.create_topic("t")
     topic.push_many(["old", EMAIL, EMAIL, "new", EMAIL], keys=["a", "a", "b", "b", "c"])
     with monkeypatch.context() as patch:
-        patch.setattr(Redaction, "_finish", lambda _: 1 / 0)
+        patch.setattr(TableRedaction, "_finish", lambda _: 1 / 0)
         with pytest.raises(ZeroDivisionError):
             store.redact("t", "contains(value, '@')")
     older = {"topic": "t", "kind": "older_values", "records": 1, "positions": [[0, 0]]}
@@ -85,7 +85,7 @@ def test_jobs_keep_their_delay_and_origin_without_their_other_headers(store):
         channel.receive(timeout=10)[0].requeue(reason=EMAIL)
         channel.receive()
         topic.push({"n": 2, "email": EMAIL}, headers={"to": EMAIL, "jjq-dead-topic": EMAIL}, delay=86_400)
-        for name, count in ("t", 2), (channel.dead_letter, 1):
+        for name, count in (channel.dead_letter, 1), ("t", 2):
             assert [store.redact(name, "true", columns=["email", "_headers"]) for _ in range(2)] == [count, 0]
             assert EMAIL not in str(records(store, name))
         assert channel.revive() == 1
@@ -93,7 +93,7 @@ def test_jobs_keep_their_delay_and_origin_without_their_other_headers(store):
         assert not channel.receive()
 
 
-def test_dead_letters_of_deleted_consumers_are_named(store):
+def test_dead_letters_of_a_deleted_channel_are_erased_and_those_of_a_pipe_are_named(store):
     store.create_topic("raw").push(EMAIL)
     store.create_topic("failed")
     with store.channel("raw", "c", create=True, max_attempts=1, dead_letter="failed") as channel:
@@ -104,7 +104,8 @@ def test_dead_letters_of_deleted_consumers_are_named(store):
     store.delete_channel("raw", "c")
     store.delete_pipe("p")
     store.rename_topic("raw", "events")
-    assert [copy["topic"] for copy in copies(store, "events", "true")] == ["failed", "rejected"]
+    assert [copy["topic"] for copy in copies(store, "events", "true")] == ["rejected"]
+    assert [row["value"] for row in records(store, "failed")] == [None]
 
 
 def test_a_field_of_a_struct_is_erased_from_every_file(tmp_path):

@@ -12,6 +12,9 @@ from jjq.server.run import Broker
 from jjq.server.settings import ServerSettings, tokens_in
 from tests.support.redaction import (
     email,
+    emails,
+    people,
+    reject_all,
     short_recheck,  # noqa: F401
     visits,
 )
@@ -32,6 +35,9 @@ def served(tmp_path, monkeypatch):
         urls = broker.start()
         yield SimpleNamespace(
             store=store,
+            connect=lambda *names: stack.enter_context(
+                jjq.connect(urls.flight, token=tokens.create("-".join(names), admin=names)[0])
+            ),
             as_admin={"Authorization": f"Bearer {admin}"},
             admin=stack.enter_context(jjq.connect(urls.flight, token=admin)),
             user=stack.enter_context(jjq.connect(urls.flight, token=user)),
@@ -42,18 +48,19 @@ def served(tmp_path, monkeypatch):
 
 
 def test_redaction_needs_admin_and_logs_neither_values_nor_hidden_names(served, caplog):
-    topic, where = visits(served.store), f"email = '{email(117)}'"
-    for name in ("visits.failed", "private"):
-        served.store.create_topic(name, schema=topic.schema)
-        served.store.channel("visits", name, create=True, max_attempts=1, dead_letter=name).close()
+    served.store.create_topic("visits").push_many([email(117)] * 2, keys=["a", "b"])
+    where = f"value = '{email(117)}'"
+    for name in ("visits.table", "private"):
+        served.store.create_pipe("visits", name, schema={"email": str})
+        served.store.create_topic(name, schema={"email": str}, exist_ok=True)
     with pytest.raises(jjq.Forbidden):
         served.user.redact("visits", where)
     caplog.clear()
     with caplog.at_level("INFO", "jjq.audit"):
-        assert served.admin.redact("visits", where, columns=["email"]) == 2
+        assert served.admin.redact("visits", where, columns=["_key"]) == 2
     lines = [(line.message, line.fields) for line in caplog.records if line.name == "jjq.audit"]
-    assert lines == [("topic.redact", {"caller": "admin", "topic": "visits", "columns": ["email"]})]
-    assert [text in caplog.text for text in ("visits.failed", "private", email(117))] == [True, False, False]
+    assert lines == [("topic.redact", {"caller": "admin", "topic": "visits", "columns": ["_key"]})]
+    assert [text in caplog.text for text in ("visits.table", "private", email(117))] == [True, False, False]
 
 
 @pytest.mark.parametrize("path", ["/api/topics/events/stream?start=earliest", "/api/events?start=earliest"])
@@ -83,8 +90,37 @@ def test_http_route_needs_admin_and_is_audited_without_the_condition(served, cap
         invalid = served.http.post(
             "/api/topics/visits/redact", json={"where": body["where"] + " AND"}, headers=served.as_admin
         )
-    assert (answer.json(), invalid.status_code) == ({"records": 2, "copies": []}, 400)
+    assert (answer.json(), invalid.status_code) == ({"records": 2, "copied_records": 0, "copies": []}, 400)
     assert email(117) not in topic.read().read_all()["email"].to_pylist()
     lines = [(line.message, line.fields) for line in caplog.records if line.name == "jjq.audit"]
     assert lines[0][0] == "topic.redact"
     assert email(117) not in str(lines)
+
+
+def test_dead_letters_need_admin_unless_their_topic_is_the_channels_default(served):
+    store = served.store
+    store.create_topic("visits", schema=people([0]).schema).push_table(people([1, 2]))
+    default_name = reject_all(store, "visits")
+    assert served.connect("visits").redact("visits", "user = 1") == 1
+    assert emails(store, default_name) == [None, email(2)]
+    reject_all(store, "visits", "audit", dead_letter="private")
+    with pytest.raises(jjq.Forbidden) as raised:
+        served.admin.redact("visits", "user = 2")
+    reply = served.http.post("/api/topics/visits/redact", json={"where": "user = 2"}, headers=served.as_admin)
+    assert reply.status_code == 403
+    assert "private" not in str(raised.value) + reply.text
+    assert emails(store) == emails(store, default_name) == emails(store, "private") == [None, email(2)]
+    assert served.connect("visits", "private").redact("visits", "user = 2") == 1
+    assert emails(store, "private") == [None, None]
+
+
+def test_replaced_topic_needs_admin_on_its_former_name_or_its_erasure(served):
+    store = served.store
+    store.create_topic("private", schema=people([0]).schema).push_table(people([1, 2]))
+    store.delete_rows("private", "user = 1")
+    store.rename_topic("private", "visits")
+    with pytest.raises(jjq.Forbidden, match="erase_replaced"):
+        served.admin.redact("visits", "user = 2")
+    assert emails(store) == [email(2)]
+    served.admin.erase_replaced("visits")
+    assert served.admin.redact("visits", "user = 2") == 1

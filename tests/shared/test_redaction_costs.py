@@ -6,8 +6,10 @@ from jjq.storage.rewriter import SegmentWriter
 from tests.support.cold import maintain
 from tests.support.costs import counting
 from tests.support.redaction import (
+    add_copies,
     add_sealed,
     email,
+    emails,
     people,
     records,
     short_recheck,  # noqa: F401
@@ -18,22 +20,34 @@ from tests.support.redaction import (
 pytestmark = pytest.mark.slow
 
 
-def test_no_pack_or_database_row_keeps_the_values(shared):
-    def holders():
-        tables = shared.sql("SELECT tablename FROM pg_tables WHERE schemaname = %s", shared.schema)
-        contents = {name: str(shared.sql(f"SELECT t::text FROM {name} t")).encode() for (name,) in tables}
-        contents |= {key: bytes(shared.bucket.get(key)) for key in shared.bucket.sizes()}
-        secret = email(117).encode()
-        return [name for name, data in contents.items() if secret in data or secret.hex().encode() in data]
+def holders(shared):
+    tables = shared.sql("SELECT tablename FROM pg_tables WHERE schemaname = %s", shared.schema)
+    contents = {name: str(shared.sql(f"SELECT t::text FROM {name} t")).encode() for (name,) in tables}
+    contents |= {key: bytes(shared.bucket.get(key)) for key in shared.bucket.sizes()}
+    secret = email(117).encode()
+    return [name for name, data in contents.items() if secret in data or secret.hex().encode() in data]
 
+
+def test_no_pack_or_database_row_keeps_the_values(shared):
     store = shared.open()
     visits(store, partitions=3).push_file(email(117).encode(), {"user": 117})
     before = records(store)
-    assert len(holders()) == 3  # a pack, the large object, and the table of inline records
+    assert len(holders(shared)) == 3  # a pack, the large object, and the table of inline records
     assert store.redact("visits", "user = 117") == 3
     maintain(store)
-    assert holders() == []
+    assert holders(shared) == []
     assert records(store) == without(before, {117})
+
+
+def test_no_object_that_topics_share_keeps_the_values(shared):
+    store = shared.open()
+    version = visits(store).versions()[0].version
+    add_copies(store)
+    assert store.redact("visits", "user = 117") == 2
+    maintain(store)
+    assert holders(shared) == []
+    assert emails(store, version=version) == [None if user == 117 else email(user) for user in [*range(301), 117]]
+    assert store.verify().ok
 
 
 def test_ten_thousand_ids_download_little_more_than_their_segment(shared, bucket_proxy):

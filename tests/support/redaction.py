@@ -53,3 +53,25 @@ def files_with(text: str, *roots: Path) -> list[Path]:
     """Close the store first: reading its catalog's files would release SQLite's locks."""
     paths = (path for root in roots for path in root.rglob("*") if path.is_file())
     return [path for path in paths if text.encode() in path.read_bytes()]
+
+
+def reject_all(store: jjq.Store, topic: str, channel: str = "work", **settings) -> str:
+    """Turns a topic's unread records into dead letters, whose reasons quote them. Returns the dead-letter topic."""
+    with store.channel(topic, channel, create=True, max_attempts=1, **settings) as consumer:
+        while messages := consumer.receive(100):
+            for message in messages:
+                message.requeue(reason=f"cannot handle {message.record.value}")
+        return consumer.dead_letter
+
+
+def emails(store: jjq.Store, name: str = "visits", **options) -> list[str | None]:
+    return store.topic(name).read(**options).read_all()["email"].to_pylist()
+
+
+def add_copies(store: jjq.Store) -> None:
+    """Gives the topic from `visits` copies of user 117 in dead letters and in replaced topics that share its files."""
+    letters = reject_all(store, "visits", start={0: 300})
+    reject_all(store, letters)
+    for user in (0, 1):
+        store.delete_rows("visits", f"user = {user}")
+    store.delete_rows(letters, "user = 300")

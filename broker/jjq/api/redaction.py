@@ -24,14 +24,13 @@ def check_request(name: object, where: object, columns: object) -> tuple[str, Wh
 
 
 def run_steps(steps: Iterable[RedactionStep], progress: Progress | None) -> RedactionStep:
-    """Runs all steps, and returns the last one with `records` set to their total."""
-    records = 0
-    step = RedactionStep()
+    """Runs all steps, and returns the last one with the total counts."""
+    totals = RedactionStep()
     for step in steps:
-        records += step.records
+        totals = step.added_to(totals)
         if progress is not None:
-            progress(step.done, step.total, counted(records, "record"))
-    return step._replace(records=records)
+            progress(step.done, step.total, counted(totals.records, "record"))
+    return totals
 
 
 def erase_replaced_hint(name: str) -> Hint:

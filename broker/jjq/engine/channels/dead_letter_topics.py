@@ -10,7 +10,7 @@ import contextlib
 import itertools
 import re
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import pyarrow as pa
 
@@ -30,6 +30,15 @@ from jjq.model import EPHEMERAL, ChannelRow, Record, TopicRow, check_name
 from jjq.storage.context import Context
 
 PREFIX = "jjq-dead-"
+EARLIER_TOPICS = "earlier-topic-ids"  # a header of a letter of a letter: the topics that had the record before
+
+
+class LetterRoute(NamedTuple):
+    """A topic has had dead letters with the records of another. Before release 0.18.0, `table_id` was not recorded."""
+
+    source_id: str
+    target_id: str
+    table_id: str | None  # of the source
 
 
 class AppendOnlyName(str):
@@ -163,8 +172,20 @@ def find_or_create(context: Context, topic: Topic, channel: ChannelRow) -> Topic
 
 def record_source(context: Context, source: TopicRow, target: TopicRow) -> None:
     """Lets a redaction find a topic's dead letters after their channel or pipe has been deleted."""
-    if context.catalog.meta(key := Meta.DEAD_LETTER_ROUTE.key(source.id, target.id)) is None:
-        context.catalog.set_meta(key, source.name)
+    key = Meta.DEAD_LETTER_ROUTE.key(source.id, target.id)
+    value = f"{source.name} {source.table_id}"
+    if context.catalog.meta(key) != value:
+        context.catalog.set_meta(key, value)
+
+
+def find_routes(context: Context) -> list[LetterRoute]:
+    """Returns what `record_source` has recorded."""
+    routes = []
+    for key, value in context.catalog.driver.rows("letter_routes"):
+        _, source_id, target_id = key.split()
+        _, _, table_id = value.partition(" ")
+        routes.append(LetterRoute(source_id, target_id, table_id or None))
+    return routes
 
 
 def convert_json_columns(context: Context, channel: ChannelRow, target: Topic, source_schema: pa.Schema) -> None:

@@ -13,24 +13,25 @@ from dataclasses import replace
 import pyarrow as pa
 
 from jjq.access import objects
+from jjq.access.read_point import last_redacted
 from jjq.access.stage import CommitRequest
 from jjq.api.topic import Topic
 from jjq.base.checks import counted
 from jjq.catalog.channels import ChannelState
 from jjq.catalog.leases import Lease, LeaseBitmap
 from jjq.catalog.objects import copy_references
-from jjq.catalog.rows import Positions, Statements
+from jjq.catalog.rows import Positions, Statements, topic_row
 from jjq.columns.casting import conform
 from jjq.columns.deferral import NOT_BEFORE, HeaderPairs
 from jjq.columns.headers import headers_array
 from jjq.columns.records import METADATA
 from jjq.engine.channels import dead_letter_topics
-from jjq.engine.channels.dead_letter_topics import PREFIX
+from jjq.engine.channels.dead_letter_topics import EARLIER_TOPICS, PREFIX
 from jjq.engine.channels.lookahead import rows_at
 from jjq.engine.channels.open_channels import open_channels
 from jjq.engine.write import staging
 from jjq.errors import InvalidArgument, RecordTooLarge, SchemaMismatch
-from jjq.model import ChannelRow
+from jjq.model import ChannelRow, TopicRow, is_id
 from jjq.storage.context import Context
 
 _log = logging.getLogger("jjq.channel")
@@ -40,6 +41,17 @@ def bury(
     context: Context, topic: Topic, channel: ChannelRow, state: ChannelState, leases: Sequence[Lease], now: int
 ) -> None:
     """Moves exhausted leases to the dead-letter topic. If two consumers race, only one succeeds."""
+    while True:
+        try:
+            return _bury_once(context, topic, channel, state, leases, now)
+        except _RedactedMeanwhile:
+            topic.refresh()
+
+
+def _bury_once(
+    context: Context, topic: Topic, channel: ChannelRow, state: ChannelState, leases: Sequence[Lease], now: int
+) -> None:
+    source_row = topic.row  # before the records are read
     tables: list[pa.Table] = []
     headers: list[HeaderPairs] = []
     intact_leases: list[Lease] = []
@@ -67,14 +79,14 @@ def bury(
         channel = state.row()  # another process may have chosen another topic
         target = dead_letter_topics.find_or_create(context, topic, channel)
         try:
-            _move_records(context, topic, target, channel, state, intact_leases, table, headers, now)
+            _move_records(context, source_row, target, channel, state, intact_leases, table, headers, now)
         except (SchemaMismatch, RecordTooLarge) as error:
             has_lower_limit = target.config.max_record_bytes < topic.config.max_record_bytes
             if target.schema == topic.schema and not has_lower_limit and not target.key:
                 raise  # a new topic would refuse them too
             channel = _divert_to_new_topic(context, channel, state, error)
             target = dead_letter_topics.find_or_create(context, topic, channel)
-            _move_records(context, topic, target, channel, state, intact_leases, table, headers, now)
+            _move_records(context, source_row, target, channel, state, intact_leases, table, headers, now)
 
 
 def _divert_to_new_topic(context: Context, channel: ChannelRow, state: ChannelState, error: Exception) -> ChannelRow:
@@ -99,7 +111,7 @@ def _divert_to_new_topic(context: Context, channel: ChannelRow, state: ChannelSt
 
 def _move_records(
     context: Context,
-    topic: Topic,
+    topic: TopicRow,
     target: Topic,
     channel: ChannelRow,
     state: ChannelState,
@@ -108,7 +120,10 @@ def _move_records(
     headers: Sequence[HeaderPairs],
     now: int,
 ) -> None:
-    """Appends `table` to the dead-letter topic `target`, and finishes the `leases` in the same transaction."""
+    """Appends `table` to the dead-letter topic `target`, and finishes the `leases` in the same transaction.
+
+    `topic` is the source's row from before `table` was read. Raises _RedactedMeanwhile.
+    """
     if target.key:
         raise SchemaMismatch("it is keyed")
     merge_schema = topic.schema is not None and target.schema is not None
@@ -117,8 +132,14 @@ def _move_records(
     )
     dead_letter_topics.convert_json_columns(context, channel, target, table.schema)
     digests = list(map(_object_digest, headers))
+    if any(name == PREFIX + EARLIER_TOPICS for pairs in headers for name, _ in pairs):
+        # A redaction must still find these letters after the topic in between has been deleted.
+        context.catalog.driver.run("copy_letter_routes", durable=True, old=topic.id, new=target.id)
 
     def remove_from_channel(tx: Statements, positions: Positions) -> None:
+        current_row = tx.row("topic_by_id", id=topic.id)
+        if current_row is None or last_redacted(topic_row(current_row)) != last_redacted(topic):
+            raise _RedactedMeanwhile
         if not state.finish_as_dead(tx, leases, now):
             raise _BuriedByAnother
         copy_references(tx, topic.id, target.id, 0, positions[target.name][0][0], digests, now)
@@ -160,6 +181,10 @@ class _BuriedByAnother(Exception):
     """Rolls the transaction back."""
 
 
+class _RedactedMeanwhile(Exception):
+    """Rolls the transaction back, because the letters may have values that a redaction has erased since the read."""
+
+
 def _object_digest(headers: HeaderPairs) -> str | None:
     """The hash of the large object that a record refers to, if any."""
     if reference := next((value for name, value in headers if name == objects.HEADER), None):
@@ -184,5 +209,14 @@ def _dead_letter_headers(batch: pa.RecordBatch, channel: ChannelRow, lease: Leas
             "reason": lease.reason or "unknown",
         }
         all_headers = [(header["key"], header["value"]) for header in headers or ()]
+        if earlier_ids := _earlier_topic_ids(all_headers):
+            source_fields[EARLIER_TOPICS] = earlier_ids
         user_headers = [pair for pair in all_headers if not pair[0].startswith(PREFIX) and pair[0] != NOT_BEFORE]
         yield [*user_headers, *((PREFIX + name, str(value).encode()) for name, value in source_fields.items())]
+
+
+def _earlier_topic_ids(headers: HeaderPairs) -> str:
+    """Returns the IDs of the topics from which a record has come as a dead letter, separated by spaces."""
+    values = (value or b"" for name, value in headers if name in (PREFIX + EARLIER_TOPICS, PREFIX + "topic-id"))
+    words = b" ".join(values).decode(errors="replace").split()
+    return " ".join(sorted(set(filter(is_id, words))))

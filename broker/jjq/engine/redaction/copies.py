@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 from jjq.catalog.job_list import JobListCatalog
 from jjq.catalog.pipes import PipeCatalog
 from jjq.catalog.writers import described_writers
 from jjq.engine.jobs.topic_listing import TopicListing
+from jjq.engine.redaction.selection import is_redactable
 from jjq.engine.swaps import hidden_topics
 from jjq.model import TopicRow, visible_name
 from jjq.storage.context import Context
 
 
-def find_copies(context: Context, topic: TopicRow) -> list[dict[str, str]]:
+def find_copies(context: Context, topic: TopicRow, redacted_names: Collection[str]) -> list[dict[str, str]]:
     """Returns the topics and Delta exports that may hold copies of a topic's values, each with its kind.
 
     The search is transitive. It follows pipes and channels in both directions, and Spark queries from source to target.
+    `redacted_names` has the dead-letter topics in which the redaction has covered all that the channels wrote.
     """
     catalog = context.catalog
     pipes = PipeCatalog(context.catalog.driver)
@@ -37,9 +41,12 @@ def find_copies(context: Context, topic: TopicRow) -> list[dict[str, str]]:
             links.append(
                 (visible_name(names.get(source, value.split()[0])), visible_name(names[dead_letter_id]), "dead_letters")
             )
-    links += [(target, source, "source") for source, target, _ in links]
     tables = TopicListing(context)
-    links += _query_links(context, tables)
+    query_links = _query_links(context, tables)
+    written_names = {target for _, target, kind in links if kind == "table"}.union(link[1] for link in query_links)
+    covered_names = set(redacted_names) - written_names
+    links += [(target, source, "source") for source, target, _ in links if target not in covered_names]
+    links += query_links
     kinds = {topic.name: ""}
     topic_names = set(names.values())
     while new_kinds := {
@@ -48,8 +55,11 @@ def find_copies(context: Context, topic: TopicRow) -> list[dict[str, str]]:
         if source in kinds and target not in kinds and target in topic_names
     }:
         kinds |= new_kinds
-    replaced_names = {visible_name(row.name) for row in hidden_topics.find_replaced(context, None)}
-    linked_topics = [*kinds.items(), *((name, "replaced") for name in replaced_names.intersection(kinds))]
+    linked_topics = [(name, kind) for name, kind in kinds.items() if name not in covered_names]
+    # The redaction of a listed topic covers its replaced topics, but a delete by key does not.
+    replaced_rows = [row for row in hidden_topics.find_replaced(context, None) if not is_redactable(row)]
+    replaced_names = {visible_name(row.name) for row in replaced_rows} - {topic.name} - covered_names
+    linked_topics += [(name, "replaced") for name in replaced_names.intersection(kinds)]
     copies = [{"topic": name, "kind": kind} for name, kind in sorted(linked_topics) if kind]
     for export in JobListCatalog(catalog.driver).entries().exports:
         row = tables.find_current(export.origin)

@@ -1,4 +1,4 @@
-"""Searches a topic without locks, and then replaces each segment that has a match in a transaction of its own."""
+"""Searches one topic without locks, and then replaces each segment that has a match in a transaction of its own."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import bisect
 import contextlib
 import functools
 import itertools
-import time
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
@@ -17,7 +16,6 @@ from jjq.access.objects import digests_in
 from jjq.api.backend import RedactionStep
 from jjq.api.topic import Topic
 from jjq.catalog.garbage import segment_keys
-from jjq.catalog.pipes import PipeCatalog
 from jjq.catalog.rows import Statements
 from jjq.columns import compute as pc
 from jjq.config import GRACE_US
@@ -25,10 +23,10 @@ from jjq.engine import redaction_state
 from jjq.engine.early_closes import close_early
 from jjq.engine.maintenance import claims
 from jjq.engine.redaction import effects
-from jjq.engine.redaction.copies import find_copies
+from jjq.engine.redaction.letter_selection import LetterSelection
 from jjq.engine.redaction.selection import RedactionSelection, check_topic
-from jjq.engine.swaps import hidden_topics
 from jjq.engine.transactions.pending_transactions import PendingTransactions
+from jjq.engine.write.objects import locate_orphans
 from jjq.errors import DamagedSegment, DataLoss, JjqError, StoreError
 from jjq.filters.pruning import intersect
 from jjq.format.projection import output_schema, project
@@ -37,6 +35,7 @@ from jjq.model import Segment, Slice, Where, is_replaced
 from jjq.plans.copies import split_by_partition
 from jjq.storage.context import Context
 from jjq.storage.contracts import OffsetRange
+from jjq.storage.reader import LogReader
 from jjq.storage.rewriter import SegmentWriter
 from jjq.storage.upkeep import Batches
 
@@ -61,25 +60,78 @@ def await_pending_transactions(context: Context, topic: Topic, where: Where, col
     PendingTransactions(context).await_matches(topic.row, matches)
 
 
-class Redaction:
-    """Covers the records that exist when it is created. Between its steps, it holds no lock."""
+def record_ranges(topic: Topic) -> list[OffsetRange]:
+    """Returns the offsets of a topic's records, and refreshes the handle, so that its schema covers them."""
+    ranges = [OffsetRange(bounds.partition, bounds.start, bounds.end) for bounds in topic.offsets()]
+    topic.refresh()
+    return ranges
 
-    def __init__(self, context: Context, topic: Topic, where: Where, columns: Sequence[str] | None) -> None:
+
+def read_remaining(
+    reader: LogReader, plan: Sequence[Slice], user_schema: pa.Schema, metadata: Sequence[str]
+) -> Iterator[pa.RecordBatch]:
+    """Reads slices in order of partition and offset, and skips the records that expire meanwhile."""
+    while plan:
+        try:
+            yield from reader.read(plan, user_schema, metadata, BATCH_BYTES)
+            return
+        except DataLoss as loss:
+            if loss.earliest <= loss.asked or reader.offsets(loss.partition).start < loss.earliest:
+                raise
+            plan = [
+                log_slice.part(max(log_slice.start, loss.earliest), log_slice.end)
+                if log_slice.partition == loss.partition
+                else log_slice
+                for log_slice in plan
+                if (log_slice.partition, log_slice.end) > (loss.partition, loss.earliest)
+            ]
+
+
+class Redaction:
+    """Covers one topic's records within `ranges`. Between its steps, it holds no lock.
+
+    The handle of a replaced topic must be pinned. The steps of a copy count its records as `copied_records`.
+    """
+
+    def __init__(
+        self,
+        context: Context,
+        topic: Topic,
+        ranges: Sequence[OffsetRange],
+        selection: RedactionSelection | LetterSelection,
+        *,
+        is_copy: bool,
+    ) -> None:
         self._context = context
-        self._topic = topic
+        self.topic = topic
         self._reader = context.reader(topic.id, topic.name)
-        self._ranges = [OffsetRange(bounds.partition, bounds.start, bounds.end) for bounds in topic.offsets()]
-        topic.refresh()  # after the offsets, so that the schema covers their records
-        self._selection = RedactionSelection(topic, where, columns)
+        self._read = functools.partial(read_remaining, self._reader)
+        self._ranges = ranges
+        self._selection = selection
+        self._is_copy = is_copy
+        self._match_ranges = list[OffsetRange]()
         self._erased_times: list[ErasedTimes] = []
         self._keys_end: dict[str, int] = {}
-        self._replaced_segments: set[str] = set()  # segment IDs
-        self._effects = redaction_state.unreported_effects(topic.row)
+        self.replaced_segments: set[str] = set()  # segment IDs
+        self.effects = redaction_state.unreported_effects(topic.row)
 
-    def steps(self, only_count: bool) -> Iterator[RedactionStep]:
-        """Searches the whole topic and only then rewrites segments, so that a refused condition changes nothing."""
+    @property
+    def has_matches(self) -> bool:
+        return bool(self._match_ranges)
+
+    def has_work(self) -> bool:
+        """Whether the search has found records, or an interrupted redaction must be finished."""
+        self.topic.refresh()
+        return self.has_matches or not redaction_state.is_finished(self.topic.row)
+
+    def _step(self, records: int, done: int, total: int) -> RedactionStep:
+        if self._is_copy:
+            return RedactionStep(0, done, total, copied_records=records)
+        return RedactionStep(records, done, total)
+
+    def search(self, only_count: bool) -> Iterator[RedactionStep]:
+        """Finds the records to change, and changes nothing. The steps count them only with `only_count`."""
         reader = self._reader.pinned(self._ranges)
-        match_ranges = list[OffsetRange]()
         plans = [
             self._selection.filter.prune(reader.plan(*offset_range, skip_lost=True), reader)
             for offset_range in self._ranges
@@ -94,54 +146,31 @@ class Redaction:
                 assert partition is not None
                 if len(offsets := self._search(partition, rows)):
                     matches.setdefault(partition, []).append(offsets)
-                match_ranges += _ranges_by_slice(plans[partition], offsets)
+                self._match_ranges += _ranges_by_slice(plans[partition], offsets)
                 searched_rows += len(rows)
-                yield RedactionStep(len(offsets) if only_count else 0, searched_rows, total_rows)
+                yield self._step(len(offsets) if only_count else 0, searched_rows, total_rows)
         if matches and "_key" in self._selection.erased_columns:
             yield from self._find_effects(
                 {partition: pa.concat_arrays(arrays) for partition, arrays in matches.items()}
             )
-        if not only_count:
-            yield from self._rewrite_all(match_ranges)
-            self._topic.refresh()
-            if match_ranges or not redaction_state.is_finished(self._topic.row):
-                self._finish()
-        yield RedactionStep(0, 1, 1, [*find_copies(self._context, self._topic.row), *self._effects])
 
     def _find_effects(self, matches: dict[int, pa.Array]) -> Iterator[RedactionStep]:
         """Records the effects of erasing the record keys at these offsets, which are given by partition."""
-        topic = self._topic
+        topic = self.topic
         positions = list[list[int]]()
         for done_count, (partition, offsets) in enumerate(matches.items(), 1):
             if not self._selection.is_everything:
                 self._keys_end[str(partition)] = offsets[-1].as_py() + 1
             # Erasing a key's latest record can make an older record current again. A filter on only the key
             # erases the older records too, so it needs no such check.
-            if set(self._selection.filter.stored_names) - {"_key"}:
+            if self._selection.tested_columns - {"_key"} and not self._is_copy:
                 plan = self._reader.plan(*self._ranges[partition], skip_lost=True)
                 positions += [
                     [partition, offset] for offset in effects.uncovered_offsets(topic, plan, self._read, offsets)
                 ]
                 yield RedactionStep(0, done_count, len(matches))
         new_effects = effects.older_values(topic, positions) + effects.unread_changes(self._context, topic, matches)
-        self._effects += [effect for effect in new_effects if effect not in self._effects]
-
-    def _read(self, plan: Sequence[Slice], user_schema: pa.Schema, metadata: Sequence[str]) -> Iterator[pa.RecordBatch]:
-        """Reads slices in order of partition and offset, and skips the records that expire meanwhile."""
-        while plan:
-            try:
-                yield from self._reader.read(plan, user_schema, metadata, BATCH_BYTES)
-                return
-            except DataLoss as loss:
-                if loss.earliest <= loss.asked or self._reader.offsets(loss.partition).start < loss.earliest:
-                    raise
-                plan = [
-                    log_slice.part(max(log_slice.start, loss.earliest), log_slice.end)
-                    if log_slice.partition == loss.partition
-                    else log_slice
-                    for log_slice in plan
-                    if (log_slice.partition, log_slice.end) > (loss.partition, loss.earliest)
-                ]
+        self.effects += [effect for effect in new_effects if effect not in self.effects]
 
     def _search(self, partition: int, batch: pa.RecordBatch) -> pa.Array:
         """Returns the offsets of the records in `batch` that match the condition and still have a value to erase.
@@ -161,21 +190,23 @@ class Redaction:
         offsets_with_values = [rows["_offset"].filter(selection.has_values(rows)) for rows in batches]
         return offsets.filter(pc.is_in(offsets, pa.chunked_array(offsets_with_values, pa.int64())))
 
-    def _rewrite_all(self, match_ranges: Sequence[OffsetRange]) -> Iterator[RedactionStep]:
-        """Rewrites each segment that overlaps `match_ranges`, and yields a step of progress after each."""
+    def rewrite(self) -> Iterator[RedactionStep]:
+        """Rewrites each segment in which the search found a record, and yields a step of progress after each."""
+        match_ranges = self._match_ranges
         if match_ranges:
             if columns := self._selection.time_columns():
                 self._erased_times = [ErasedTimes(None, columns, match_ranges)]
-            self._save_state(finished=False)
+            self.save_state(finished=False)
+            locate_orphans(self._context, self._context.topic_row(self.topic.id).name)
         rewritten_end_offsets: dict[int, int] = {}
         for done_count, (partition, start, end) in enumerate(match_ranges, 1):
             while (start := max(start, rewritten_end_offsets.get(partition, 0))) < end:
-                if self._erased_times and redaction_state.is_finished(self._context.topic_row(self._topic.id)):
-                    self._save_state(finished=False)  # another redaction has finished meanwhile
-                with claims.claim_topic(self._context, self._topic.row, WAIT_S) as is_locked:
+                if self._erased_times and redaction_state.is_finished(self._context.topic_row(self.topic.id)):
+                    self.save_state(finished=False)  # another redaction has finished meanwhile
+                with claims.claim_topic(self._context, self.topic.row, WAIT_S) as is_locked:
                     if not is_locked:
                         raise StoreError(
-                            f"the redaction of topic {self._topic.name!r} is unfinished, because maintenance is "
+                            f"the redaction of topic {self.topic.name!r} is unfinished, because maintenance is "
                             "running; run it again later"
                         )
                     if not (plan := self._reader.plan(partition, start, end, skip_lost=True)):
@@ -184,9 +215,9 @@ class Redaction:
                     records = self._rewrite(plan[0], plan[0].segment)
                 if records is not None:
                     rewritten_end_offsets[partition] = plan[0].segment.end
-                    yield RedactionStep(records, done_count, len(match_ranges))
+                    yield self._step(records, done_count, len(match_ranges))
                 else:  # after a failover, the segment may even be active again
-                    self._save_state(finished=False)
+                    self.save_state(finished=False)
 
     def _rewrite(self, log_slice: Slice, segment: Segment) -> int | None:
         """Replaces a segment with a redacted copy.
@@ -195,7 +226,7 @@ class Redaction:
         """
         context = self._context
         selection = self._selection
-        topic = self._topic.row
+        topic = self.topic.row
         partition = log_slice.partition
         files = context.storage.segments(replace(topic, config=topic.config | _ONE_OUTPUT), partition)
         records = 0
@@ -244,7 +275,7 @@ class Redaction:
                 due_at = context.now_us() + GRACE_US
                 if not context.catalog.history.swap(*output.rewrite, garbage, due_at, drop_references):
                     return None
-                self._replaced_segments.add(segment.uuid)
+                self.replaced_segments.add(segment.uuid)
         except (DamagedSegment, StoreError):
             if output.segments or context.catalog.segment(segment.uuid) is not None:
                 raise
@@ -257,39 +288,23 @@ class Redaction:
             context.catalog.objects.drop_if_unreferenced(digest, context.objects.remove)
         return records
 
-    def _save_state(self, *, finished: bool) -> None:
-        """Saves the redaction's state and closes the active segments. Raises TopicDeleted if the topic was replaced."""
+    def save_state(self, *, finished: bool) -> None:
+        """Saves the redaction's state and closes the active segments.
+
+        Raises TopicDeleted if the topic was replaced, unless its handle is pinned.
+        """
 
         def attempt() -> None:
-            with self._context.storage.topics.lock(self._topic.id) as lock:
-                self._topic.refresh()
-                check_topic(self._topic)
-                row = close_early(self._context, lock, self._topic.row)
-                state = self._erased_times, self._keys_end, self._effects
+            with self._context.storage.topics.lock(self.topic.id) as lock:
+                self.topic.refresh()
+                row = self._context.topic_row(self.topic.id)  # a pinned handle does not have the hidden name
+                if self.has_matches and not is_replaced(row.name):
+                    check_topic(self.topic)
+                row = close_early(self._context, lock, row)
+                state = self._erased_times, self._keys_end, self.effects
                 lock.save(redaction_state.with_redaction(row, self._context.now_us(), *state, finished=finished))
 
         self._context.catalog.retry(attempt)
-
-    def _finish(self) -> None:
-        """Completes the redaction, so that drafts, pipes and consumers cannot pass on values that they read earlier."""
-        # An overwrite that has no draft to erase yet notices the redaction by this saved state.
-        self._save_state(finished=False)
-        hidden_topics.erase(self._context, self._topic.name, lambda row: not is_replaced(row.name))
-        pipes = PipeCatalog(self._context.catalog.driver)
-        for pipe in (pipe for pipe in pipes.all() if pipe.source_id == self._topic.id):
-            is_stopped_at_record = pipe.state == "stopped" and any(
-                progress.blocked for progress in pipes.progress().get(pipe.id, {}).values()
-            )
-            if is_stopped_at_record:
-                # Resume the pipe to clear its error, which may quote a value. It stops again if the cause remains.
-                pipes.set_paused(pipe, False, False)
-            elif pipe.target_id is not None:
-                pipes.fence_pending_commits(pipe.target_id)
-        self._context.catalog.driver.rows("erase_old_pages")
-        self._save_state(finished=True)
-        time.sleep(redaction_state.RECHECK_S)
-        # During the wait, a consumer could still write an old batch to the disk cache.
-        self._context.hot.decoded.forget(self._replaced_segments)
 
 
 def _ranges_by_slice(plan: Sequence[Slice], offsets: pa.Array) -> Iterator[OffsetRange]:

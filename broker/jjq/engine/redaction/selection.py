@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import functools
 from collections.abc import Collection, Iterable, Iterator, Sequence
 
@@ -9,21 +10,25 @@ import pyarrow as pa
 
 from jjq.api.topic import Topic
 from jjq.columns import compute as pc
+from jjq.columns.evolution import can_represent, can_represent_fields, merge_schemas
 from jjq.columns.schema import METADATA_TYPES
 from jjq.config import has_bases
 from jjq.decoding.names import SOURCE_COLUMNS
 from jjq.engine.redaction.json_escapes import in_any_spelling
 from jjq.engine.redaction.own_headers import keep_own_headers
-from jjq.errors import InvalidArgument
+from jjq.errors import InvalidArgument, SchemaMismatch
 from jjq.filters.language import MAX_REDACTION_CHARACTERS, parse_where
 from jjq.filters.predicates import column_paths
 from jjq.filters.pruning import Filter
 from jjq.format.projection import output_schema
-from jjq.model import Where
+from jjq.model import TopicRow, Where
 from jjq.plans.moved_offsets import check_offsets_unmoved
 from jjq.plans.preconditions import check_may_change
 
 _METADATA = ("_key", "_headers")
+# Without its rows' positions in the source, a pipe would write those rows again.
+_PROTECTED_NAMES = {*METADATA_TYPES, *SOURCE_COLUMNS.names}.difference(_METADATA)
+POSITION_COLUMNS = frozenset({"_partition", "_offset"})
 
 FieldPath = tuple[str, ...]  # a column, and the struct fields within it
 
@@ -33,27 +38,75 @@ class RedactionSelection:
 
     def __init__(self, topic: Topic, where: Where, columns: Sequence[str] | None) -> None:
         check_topic(topic)
+        self._where = where
         self._schema = topic.select(None)
-        fields = {field.name: field for field in output_schema(self._schema, tuple(METADATA_TYPES))}
-        predicate = parse_where(where, fields, strict=True, exact=True, max_characters=MAX_REDACTION_CHARACTERS)
-        self.filter = Filter(in_any_spelling(predicate), {path[0]: path[0] for path in column_paths(predicate)})
+        self._parse_condition()
         check_offsets_unmoved(topic.row, self.filter)
-        # Without its rows' positions in the source, a pipe would write those rows again.
-        protected_names = {*METADATA_TYPES, *SOURCE_COLUMNS.names}.difference(_METADATA)
-        self._paths = {
-            _path_of(name, self._schema) for name in (set(fields) - protected_names if columns is None else columns)
+        self._chosen_paths = None if columns is None else {_path_of(name, self._schema) for name in columns}
+        self._choose_columns(topic)
+        topic.select(sorted(self.erased_columns.difference(_METADATA)))
+
+    def _parse_condition(self) -> None:
+        fields = {field.name: field for field in output_schema(self._schema, tuple(METADATA_TYPES))}
+        predicate = parse_where(self._where, fields, strict=True, exact=True, max_characters=MAX_REDACTION_CHARACTERS)
+        self._tested_paths = column_paths(predicate)
+        self.tested_columns = {path[0] for path in self._tested_paths}
+        self.filter = Filter(in_any_spelling(predicate), {name: name for name in self.tested_columns})
+
+    def _choose_columns(self, topic: Topic) -> None:
+        erasable_paths: set[FieldPath] = {
+            (name,) for name in (*self._schema.names, *_METADATA) if name not in _PROTECTED_NAMES
         }
+        self._paths = self._chosen_paths or erasable_paths
         self.erased_columns = {path[0] for path in self._paths}  # the top-level columns that change
-        self.is_everything = all((name,) in self._paths for name in set(fields) - protected_names)
-        if refused_names := sorted(self.erased_columns & protected_names):
+        self.is_everything = erasable_paths <= self._paths
+        if refused_names := sorted(self.erased_columns & _PROTECTED_NAMES):
             raise InvalidArgument(
                 f"a redacted record keeps its position and time; leave out {', '.join(refused_names)}"
             )
-        topic.select(sorted(self.erased_columns.difference(_METADATA)))
         if topic.schema is None and "value" in self.erased_columns and not self.erased_columns.issuperset(_METADATA):
             raise InvalidArgument(
                 "a record with a key or headers but no value is read as a delete; omit the columns to erase all three"
             )
+
+    def for_copy(self, topic: Topic, *, is_missing_null: bool = False) -> RedactionSelection:
+        """Returns the same selection for a topic that has copies of the records, and may have other columns.
+
+        Raises InvalidArgument, whose message is the reason, if a column that the copy lacks may hide a match or a value.
+        With `is_missing_null`, the caller knows that the originals have only nulls in such a column.
+        """
+        stored_schema = topic.select(None)
+        selection = copy.copy(self)
+        if stored_schema != self._schema:
+            selection._schema = self._merged_schema(stored_schema, is_missing_null)
+            selection._parse_condition()
+        selection._choose_columns(topic)
+        return selection
+
+    def _merged_schema(self, stored_schema: pa.Schema, is_missing_null: bool) -> pa.Schema:
+        """Returns a copy's schema, with the columns and wider types that this selection needs. Raises InvalidArgument."""
+        used_paths = self._tested_paths.union(self._chosen_paths or ())
+        used_names = {path[0] for path in used_paths}
+        used_fields = [field for field in self._schema if field.name in used_names]
+        try:
+            schema = merge_schemas(stored_schema, pa.schema(used_fields)) if used_fields else stored_schema
+        except SchemaMismatch as error:
+            raise InvalidArgument(error.message) from None
+        stored_types = dict(_all_paths(stored_schema))
+        merged_types = dict(_all_paths(schema))
+        # If the topic has only gained columns, none of them can be one of the copy's under another name.
+        has_only_gained_columns = can_represent_fields(self._schema, stored_schema)
+        for path, kind in _all_paths(used_fields):
+            if path not in used_paths:
+                continue
+            name = ".".join(path)
+            is_tested = path in self._tested_paths
+            may_be_missing = is_missing_null or (has_only_gained_columns and not is_tested)
+            if path not in (merged_types if may_be_missing else stored_types):
+                raise InvalidArgument(f"there is no column {name!r}")
+            if is_tested and not can_represent(merged_types[path], kind):
+                raise InvalidArgument(f"column {name!r} has the type {merged_types[path]} instead of {kind}")
+        return schema
 
     def time_columns(self) -> list[str]:
         """The erased columns that are times or may have one as a field."""
@@ -64,7 +117,7 @@ class RedactionSelection:
 
     def projection(self, extra_columns: Collection[str] = ()) -> tuple[pa.Schema, list[str]]:
         """The columns and metadata columns to read for `matches`."""
-        names = {*self.filter.stored_names, *extra_columns, "_offset"}
+        names = {*self.tested_columns, *extra_columns, "_offset"}
         user_schema = pa.schema([field for field in self._schema if field.name in names])
         return user_schema, [name for name in METADATA_TYPES if name in names]
 
@@ -134,8 +187,13 @@ def _path_of(name: str, schema: pa.Schema) -> FieldPath:
     return matching_paths[0] if matching_paths else (name,)
 
 
+def is_redactable(topic: TopicRow) -> bool:
+    """Whether all of a topic's rows are in its log, and none needs its key to replace another."""
+    return not (topic.config.get("key") or topic.config.get("cleanup_policy") == "compact" or has_bases(topic.config))
+
+
 def check_topic(topic: Topic) -> None:
-    if topic.key or topic.config.cleanup_policy == "compact" or has_bases(topic.row.config):
+    if not is_redactable(topic.row):
         if topic.key:
             remedy = "remove the rows with delete_rows (`jjq topic delete-rows`)"
         elif topic.schema is None:

@@ -125,6 +125,8 @@ def take_name(
         if source.swap.mode in ("overwrite", None):  # it keeps the settings, or is a revert
             tx.run("copy_pause", old=old_topic.id, new=new_topic.id)
         new_topic = inherit_redaction_time(old_topic, new_topic)
+        if handover is None:  # a correction copies these with the topic's other entries
+            tx.run("copy_letter_routes", old=old_topic.id, new=new_topic.id)
         new_topic = with_former_end_offsets(tx, old_topic, new_topic)
         new_topic = renames.inherit_names(old_topic, new_topic)
         is_undo = not was_draft or bool(labelled_change and labelled_change.operation in _UNDO_OPERATIONS)

@@ -14,7 +14,7 @@ from jjq.errors import InvalidArgument
 from jjq.server.auth.guard import PERMISSION_FOR
 from jjq.server.flight.actions import FlightCall, action
 from jjq.server.flight.filters import unpack_where
-from jjq.server.operations.internals import internals
+from jjq.server.operations import rights
 
 _REPLY_S = 0.5
 
@@ -26,14 +26,14 @@ class _Redaction:
         self._mutex = threading.Lock()
 
     def advance(self) -> RedactionStep:
-        """Run steps until the redaction finishes or a reply is due. Return the last step, with the total of records."""
-        records = 0
+        """Run steps until the redaction finishes or a reply is due. Return the last step, with the total counts."""
+        totals = RedactionStep()
         deadline = time.monotonic() + _REPLY_S
         with self._mutex:
             for step in self._steps:
-                records += step.records
+                totals = step.added_to(totals)
                 if step.copies is not None or time.monotonic() >= deadline:
-                    return step._replace(records=records)
+                    return totals
         raise InvalidArgument("this redaction has ended; start another with a new handle")
 
     def close(self) -> None:
@@ -56,7 +56,7 @@ def redact(
     def start() -> _Redaction:
         call.caller.require(PERMISSION_FOR["topic.redact"], name)
         is_count = check_bool(only_count, "only_count")
-        steps = internals(call.store).redact(name, unpack_where(where, lists), columns, is_count)
+        steps = rights.redact(call.store, call.caller, name, unpack_where(where, lists), columns, is_count)
         if not is_count:
             call.caller.audit("topic.redact", name, columns=columns)
         return _Redaction(name, steps)

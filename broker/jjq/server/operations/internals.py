@@ -48,6 +48,7 @@ from jjq.engine.topic_log import context_of, log_reader
 from jjq.engine.transactions.chunks import SpilledChunk
 from jjq.engine.transactions.pending_transactions import PendingTransactions, StaleGeneration, StaleSpill
 from jjq.engine.write.ephemeral import TopicHolder
+from jjq.engine.write.kafka_routing import record_kafka_routing
 from jjq.format.requests import Append
 from jjq.format.statistics import Bounds
 from jjq.history.epochs import TopicLineages
@@ -148,8 +149,15 @@ class Internals(Protocol):
         """Those of the topics that exist, in one query."""
 
     def redact(
-        self, name: str, where: Where, columns: list[str] | None, only_count: bool
-    ) -> Iterator[RedactionStep]: ...
+        self,
+        name: str,
+        where: Where,
+        columns: list[str] | None,
+        only_count: bool,
+        authorize: Callable[[TopicRow], object],
+    ) -> Iterator[RedactionStep]:
+        """The steps of `Store.redact`, unless `authorize` raises for a replaced topic or a dead-letter topic."""
+
     def revert_topic(self, store: Store, name: str, force: bool, authorize: Callable[[TopicRow], object]) -> Topic:
         """`Store.revert_topic`, unless `authorize` raises for the replaced topic."""
 
@@ -311,6 +319,11 @@ def listen_to(store: Store, partitions: Callable[[], Collection[PartitionKey]]) 
 def physical_schema(topic: Topic, version: int) -> Any:
     """The stored columns of one of a topic's schema versions."""
     return context_of(topic).metadata(topic.id).physical_schema(version)
+
+
+def mark_kafka_routed(topic: Topic) -> None:
+    """Store that Kafka's producers choose the partitions of the topic's keys."""
+    record_kafka_routing(context_of(topic), topic)
 
 
 def stabilize_offsets(store: Store, topics: Iterable[Topic]) -> None:

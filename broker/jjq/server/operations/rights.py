@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
+from jjq.api.backend import RedactionStep
 from jjq.api.consume.channel import Channel
+from jjq.api.redaction import erase_replaced_hint
 from jjq.api.topic import Topic
 from jjq.base.checks import check_bool
 from jjq.errors import Forbidden, TopicDeleted
 from jjq.history.run_ids import RunId
 from jjq.history.versions import ANY_VERSION, Version
-from jjq.model import TopicRow, check_name, is_replaced
+from jjq.model import TopicRow, Where, check_name, is_replaced, visible_name
 from jjq.server.auth.guard import PERMISSION_FOR, Caller
 from jjq.server.operations.internals import AppendOnlyName, dead_letter_use, internals
 from jjq.server.operations.pipes import forget_dead_letter_routes
@@ -145,6 +147,31 @@ def revert_topic(store: Store, caller: Caller, name: Any, force: Any) -> Topic:
         check_bool(force, "force"),
         lambda old_topic: check_former_name(caller, "topic.revert", old_topic),
     )
+
+
+def redact(
+    store: Store, caller: Caller, name: str, where: Where, columns: list[str] | None, only_count: bool
+) -> Iterator[RedactionStep]:
+    """Return the steps of `Store.redact`, for a caller that has been authorized on the topic.
+
+    The same permission is required on the other topics that hold its records, since even a count reveals their values.
+    """
+
+    def authorize_copy(row: TopicRow) -> None:
+        copy_name = visible_name(row.name)
+        try:
+            caller.require(PERMISSION_FOR["topic.redact"], copy_name, named=False)
+        except Forbidden as error:
+            raise Forbidden(
+                f"the redaction must also cover the dead letters of topic {name!r}: {error.message}; use a token with "
+                "admin permission on its dead-letter topics too"
+            ) from None
+        try:
+            check_former_name(caller, "topic.redact", row)
+        except Forbidden as error:
+            raise Forbidden(error.message, hint=erase_replaced_hint(copy_name)) from None
+
+    return internals(store).redact(name, where, columns, only_count, authorize_copy)
 
 
 def rename_topic(store: Store, caller: Caller, name: Any, new_name: Any) -> Topic:

@@ -1,4 +1,4 @@
-"""Routes for maintenance, verification and redaction."""
+"""Routes for maintenance, verification, redaction and vacuuming."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from typing import Any
 
 from jjq.api.redaction import check_request, run_steps
 from jjq.server.auth.guard import PERMISSION_FOR
-from jjq.server.http.bodies import Redaction
+from jjq.server.http.bodies import Redaction, Vacuum
 from jjq.server.http.parameters import TOPIC
 from jjq.server.http.requests import Request
 from jjq.server.http.responses import shape
 from jjq.server.http.routing import RouteTable, query
-from jjq.server.operations.internals import internals
+from jjq.server.operations import rights
 from jjq.server.operations.reports import hide_location
 
 table = RouteTable("Maintenance")
@@ -43,17 +43,39 @@ async def verify_store(request: Request) -> dict[str, Any]:
     "Set the values of matching records to null. This cannot be undone, and can take a long time.",
     parameters=[TOPIC],
     body=Redaction,
-    returns=shape("Redacted", "`copies` names other topics that may have the values.", records=int, copies=list),
+    returns=shape(
+        "Redacted",
+        "`copied_records` were in replaced topics and dead letters. `copies` names other topics that may have the values.",
+        records=int,
+        copied_records=int,
+        copies=list,
+    ),
 )
 async def redact_records(request: Request) -> dict[str, Any]:
     body = await request.json_body()
     selection = check_request(request.arguments["topic"], body["where"], body.get("columns"))
     async with request.state.slow_request_slots:
-        redaction = await request.run(lambda: run_steps(internals(request.store).redact(*selection, False), None))
+        redaction = await request.run(
+            lambda: run_steps(rights.redact(request.store, request.caller, *selection, False), None)
+        )
     copies = [
         copy for copy in redaction.copies or () if request.caller.can(PERMISSION_FOR["topic.list"], copy["topic"])
     ]
-    return {"records": redaction.records, "copies": copies}
+    return {"records": redaction.records, "copied_records": redaction.copied_records, "copies": copies}
+
+
+@table.operation(
+    "POST",
+    "/api/topics/{topic}/vacuum",
+    "topic.erase",
+    "Erase the rows that were replaced or deleted before a period. This cannot be undone, and can take a long time.",
+    parameters=[TOPIC],
+    body=Vacuum,
+)
+async def vacuum_topic(request: Request) -> None:
+    body = await request.json_body()
+    async with request.state.slow_request_slots:
+        await request.run(request.store.vacuum, request.arguments["topic"], body["hours"])
 
 
 async def _run_and_report(request: Request, act: Callable[[], dict[str, Any]]) -> dict[str, Any]:

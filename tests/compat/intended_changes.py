@@ -11,7 +11,7 @@ class IntendedChange(NamedTuple):
     """One value that the probes now observe instead of the recorded one."""
 
     upgrade_step: str  # words of that step, in the changelog's open section
-    recordings: tuple[str, ...]
+    recording_name: str
     path: tuple[str | int, ...]  # the keys and indexes that lead to the value
     released_value: Any
     new_value: Any
@@ -27,4 +27,19 @@ class IntendedChange(NamedTuple):
         parent[last_key] = self.new_value
 
 
-INTENDED_CHANGES: list[IntendedChange] = []
+_TABLE_READS = ("count", "head", "scan_polars", "to_pandas", "to_polars")
+_TOPIC_MEMBERS = (("names", "jjq:Topic"), ("members", "embedded jjq:Topic"), ("members", "remote jjq:Topic"))
+_KEYED_EXPORT = 'export stock filtered.jsonl --where "number > 1" --json'
+_EXPORT_RESULT = {"topic": "stock", "file": "filtered.jsonl", "format": "json", "records": 1}
+
+INTENDED_CHANGES = [
+    # Without a start, these calls give a keyed topic's current rows.
+    *(
+        IntendedChange("to_pandas", recording, (key, "members", method, "defaults", "start"), "'earliest'", "None")
+        for recording, key in _TOPIC_MEMBERS
+        for method in _TABLE_READS
+    ),
+    # An export of a keyed topic must choose rows or changes.
+    IntendedChange("--changes", "cli", (_KEYED_EXPORT, "exit"), 0, 2),
+    IntendedChange("--changes", "cli", (_KEYED_EXPORT, "stdout"), [_EXPORT_RESULT], []),
+]

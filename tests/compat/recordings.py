@@ -31,7 +31,7 @@ def load(name: str, release: Release = LATEST) -> Any:
     """Return a recording, with the values that have changed on purpose since."""
     recording = json.loads((release.recorded / f"{name}.json").read_text(encoding="utf-8"))
     for change in INTENDED_CHANGES:
-        if name in change.recordings:
+        if change.recording_name == name:
             change.apply(recording)
     return recording
 

@@ -47,7 +47,7 @@ def test_name_and_signatures(path: str) -> None:
 
 
 def test_old_modules_are_attributes_after_a_plain_import() -> None:
-    not_imported_by_release = {"jjq.cli", "jjq.reports"}
+    not_imported_by_release = {"jjq.cli", "jjq.migration", "jjq.recovery", "jjq.reports"}
     modules = sorted({name for name in names.MODULE_NAMES if name.startswith("jjq.")} - not_imported_by_release)
     paths = [f"{module}.{names.MODULE_NAMES[module].split()[0]}" for module in modules]
     assert run_python("-c", f"import jjq; print(all(map(callable, [{', '.join(paths)}])))") == "True\n"

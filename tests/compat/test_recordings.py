@@ -67,7 +67,7 @@ def test_form_comparison(released: str, now: str, compatible: bool) -> None:
 
 def test_intended_change_replaces_only_the_value_that_it_names() -> None:
     recording = {"counts": [4, 4]}
-    change = IntendedChange("step", ("embedded",), ("counts", 1), released_value=4, new_value=1)
+    change = IntendedChange("step", "embedded", ("counts", 1), released_value=4, new_value=1)
     change.apply(recording)
     assert recording == {"counts": [4, 1]}
     with pytest.raises(ValueError, match="counts"):

@@ -236,6 +236,7 @@ class Exporter:
         """Open the topic as an export source.
 
         Settings that the caller omitted come from the existing Delta table, unless that table is being overwritten.
+        Without `metadata`, the table's first rows bring their record keys along, if they have any.
         """
         partition_by = self._partition_by
         metadata = self._metadata
@@ -245,7 +246,12 @@ class Exporter:
             if metadata is None:
                 metadata = [name for name in table.schema.names if name in METADATA_TYPES]
         topic = self._open_topic()
-        return ExportSource(topic.pinned(), topic.name, partition_by, metadata or (), skip=self._skips_loss)
+        source = ExportSource(topic.pinned(), topic.name, partition_by, metadata or (), skip=self._skips_loss)
+        has_first_rows = table is None or self._overwrite or not any(table.position.ends)
+        if self._metadata is None and has_first_rows and source.finds_omitted_keys():
+            metadata = [*(metadata or ()), "_key"]
+            return ExportSource(topic.pinned(), topic.name, partition_by, metadata, skip=self._skips_loss)
+        return source
 
     def _update_table(
         self, table: ExportTable, source: ExportSource, retention: ExportRetention, outcome: ExportOutcome

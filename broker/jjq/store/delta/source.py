@@ -72,6 +72,12 @@ class ExportSource:
         old_topic = self.topic.pinned(topic_id)
         return ExportSource(old_topic, self.position.name, self._partition_by, self._metadata, skip=self._skips_loss)
 
+    def finds_omitted_keys(self) -> bool:
+        """Return whether any record has a key for which the copy has no column. It reads up to the first such key."""
+        if not self._omits_keys:
+            return False
+        return any(self.has_omitted_keys for _ in self._scan_topic(pa.schema([])))
+
     def rows(self, schema: pa.Schema, excluded_ranges: RangesByPartition) -> Batches:
         """Yield some columns of the table, without the records at some offsets."""
         for records in self._scan_topic(schema):

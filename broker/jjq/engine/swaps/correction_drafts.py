@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
@@ -10,14 +9,12 @@ from jjq.catalog.continuations import has_stable_offsets, stable_offsets_key
 from jjq.catalog.pipes import PipeCatalog
 from jjq.catalog.rows import Driver, Statements
 from jjq.catalog.versions import closed_offsets
-from jjq.errors import InvalidArgument, StoreError, TopicInUse
+from jjq.errors import InvalidArgument, TopicInUse
 from jjq.history.continuation import CORRECT, RETENTION_WAITS_US, Continuation, CopiedPartition
 from jjq.model import DRAFT_PREFIX, SWAP, PartitionOffsets, TopicRow, visible_name
 from jjq.plans.preconditions import Precondition
 from jjq.scans.history import initial_start_offsets
 from jjq.storage.context import Context
-
-_log = logging.getLogger("jjq.topic")
 
 
 def require_stable_offsets(context: Context, topics: Iterable[TopicRow]) -> None:
@@ -38,17 +35,8 @@ def require_stable_offsets(context: Context, topics: Iterable[TopicRow]) -> None
         with driver.scoped("marks").write(durable=True) as tx:  # a swap's transaction sees it, or precedes it
             tx.run_many("add_meta", [{"key": stable_offsets_key(row), "value": "1"} for row in unrecorded_topics])
 
-    try:
-        if unrecorded_topics:
-            context.catalog.retry(save)
-    except StoreError as error:
-        # A directory store only warns, because its disk may be full and readers must still be able to drain it.
-        if context.cluster is not None:
-            raise
-        _log.warning(
-            "a correction of topic %r may change the offsets of its readers: %s", unrecorded_topics[0].name, error
-        )
-        return
+    if unrecorded_topics:
+        context.catalog.retry(save)
     for row in unrecorded_topics:
         context.storage.topics.save_copy(row.id)
     for row in unchecked_topics:

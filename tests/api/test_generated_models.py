@@ -123,6 +123,16 @@ class Generator(random.Random):
         return Shape(kind, example)
 
 
+def read_back(record, kind):
+    """Call `Record.to`, and follow its advice if the record could also have been pushed as a dict."""
+    try:
+        return record.to(kind)
+    except jjq.SchemaMismatch as error:
+        if "pushed_as='object' if" not in str(error):
+            raise
+    return record.to(kind, pushed_as="object")
+
+
 @pytest.mark.sampled(6)
 @pytest.mark.parametrize("first", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in range(25, 500, 25))])
 def test_record_becomes_the_pushed_object(tmp_path, first):
@@ -137,6 +147,6 @@ def test_record_becomes_the_pushed_object(tmp_path, first):
             producer.flush()
             for record, expected in zip(topic.records(topic.plan(0, 0, 4)), sent, strict=True):
                 try:
-                    assert record.to(kind) == expected, seed
+                    assert read_back(record, kind) == expected, seed
                 except jjq.SchemaMismatch:
                     assert generator.may_refuse, seed

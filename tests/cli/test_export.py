@@ -141,7 +141,7 @@ def test_export_that_cannot_be_recognised_or_restored_is_reported(cli: Cli) -> N
     before = records(cli, "copy")
     assert "--raw" in cli.error("push", "copy", "first.csv")
     cli.run("export", "t", "raw.csv", "--end", "1", "--raw")
-    cli.run("push", "copy", "raw.csv")
+    cli.run("push", "copy", "raw.csv", said=True)
     assert records(cli, "copy") == [*before, (b"a", b"=1")]
 
 

@@ -227,9 +227,9 @@ def test_settings_accept_units_and_are_shown(cli: Cli) -> None:
     }  # fmt: skip
     assert made["config"] | expected == made["config"]
     shown = cli.text("topic", "describe", "t")
-    for part in ("interval 250 ms", "7 d or 2.0 GiB per partition", "zstd", "1.5 MiB or 1,000 records", "producer"):
+    for part in ("interval 250 ms", "7 days or 2.0 GiB per partition", "zstd", "1.5 MiB or 1,000 records", "producer"):
         assert part in shown
-    assert "7 d or 2.0 GiB" in cli.text("topic", "list")
+    assert "7 days or 2.0 GiB" in cli.text("topic", "list")
 
 
 def test_a_topic_is_described_with_its_subscribers_and_channels(cli: Cli) -> None:

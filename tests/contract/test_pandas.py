@@ -59,3 +59,10 @@ def test_unnamed_index_is_refused_unless_it_holds_row_numbers(store, labels):
         with pytest.raises(jjq.SchemaMismatch):
             push(frame)
     assert topic.read().read_all()["label"].to_pylist() == [*labels, *[None] * 4]
+
+
+def test_frame_of_keys_may_have_any_index(store):
+    topic = store.create_topic("t", schema={"id": int}, key="id")
+    topic.push_many([{"id": 1}, {"id": 2}])
+    topic.delete_many(pd.DataFrame({"id": [1]}, index=["label"]))
+    assert topic.table()["id"].to_pylist() == [2]

@@ -31,7 +31,7 @@ def list_keys(topic: TopicState, keys: Any, method_name: str) -> Iterable[Any]:
     `method_name` is "get" or "delete", for the error message.
     """
     if topic.key and (is_frame(keys) or isinstance(keys, pa.RecordBatchReader)):
-        return list(to_table(keys, topic.schema).to_pylist())
+        return list(to_table(keys, topic.schema, only_keys=True).to_pylist())
     expectation = f"{method_name}_many takes a list of keys"
     keys = unwrap_column(keys, expectation)
     if isinstance(keys, (str, bytes, Mapping, tuple)) or not isinstance(keys, Iterable):

@@ -30,8 +30,9 @@ def excluded_names(instance: Any) -> list[str]:
 
     `exclude_if` usually only shortens the output, so an empty or default value is stored despite it.
     """
+    kind: type = type(instance)
     names = []
-    for name, info in excluding_fields(type(instance)).items():
+    for name, info in excluding_fields(kind).items():
         if info.exclude or (info.exclude_if(value := getattr(instance, name)) and value and value != info.default):
             names.append(name)
     return names

@@ -78,16 +78,15 @@ def as_mapping(value: Any) -> Mapping[Any, Any] | None:
 
 def as_row_for(value: Any, target: pa.Schema | pa.StructType) -> Mapping[Any, Any] | None:
     """Return `as_mapping(value)`. Raises ExcludedField if `target` would get a null for a field that is left out."""
-    if type(value) is dict:
-        return value
+    kind: type = type(value)
     if isinstance(value, ObjectFields):
         omitted_names = value.excluded_names
     else:
-        omitted_names = excluded_names(value) if excluding_fields(type(value)) else ()
+        omitted_names = excluded_names(value) if excluding_fields(kind) else ()
     for name in omitted_names:
         if name.lower() in map(str.lower, target.names):
             raise ExcludedField(
-                f"{type(value).__name__} excludes {name!r} from its output, but the topic stores that field; in place "
+                f"{kind.__name__} excludes {name!r} from its output, but the topic stores that field; in place "
                 "of the object, pass model.model_dump() to store null, or dict(model) to store the value (for a "
                 "dataclass, dataclasses.asdict)"
             )

@@ -56,7 +56,8 @@ def copy_row(row: Any) -> Any:
 
 
 def _may_exclude_fields(row: Any) -> bool:
-    return isinstance(row, ObjectFields) or bool(excluding_fields(type(row)))
+    kind: type = type(row)
+    return isinstance(row, ObjectFields) or bool(excluding_fields(kind))
 
 
 def copy_rows(rows: Value, schema: pa.Schema) -> Value:

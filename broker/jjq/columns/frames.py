@@ -21,11 +21,14 @@ from jjq.errors import InvalidArgument, SchemaMismatch
 _log = logging.getLogger("jjq.pushing")
 
 
-def to_table(data: object, topic_schema: pa.Schema | None = None) -> pa.Table:
+def to_table(data: object, topic_schema: pa.Schema | None = None, *, only_keys: bool = False) -> pa.Table:
     """Convert record batches, an Arrow C stream or a pandas frame (with its named index levels) to a Table.
 
     `topic_schema` gives the types for columns of Python objects, and the JSON fields whose structs become text.
+    An unnamed index that would be lost raises SchemaMismatch, unless the frame has `only_keys`, which are not stored.
     """
+    if is_pandas(data) and not only_keys:
+        _check_index_is_named(data)
     table = _convert_frame(data, topic_schema)
     if topic_schema is None or not any(map(pa.types.is_nested, table.schema.types)):
         return table
@@ -121,7 +124,6 @@ def _from_pandas(frame: Any, topic_schema: pa.Schema | None) -> pa.Table:
         if name is not None and str(name) not in inputs
     }
     inputs |= index
-    _check_index_is_named(frame.index)
     topic_fields = {field.name: field for field in topic_schema or ()}
     columns = []
     fields = []
@@ -135,8 +137,9 @@ def _from_pandas(frame: Any, topic_schema: pa.Schema | None) -> pa.Table:
     return pa.Table.from_arrays(columns, schema=pa.schema(fields))
 
 
-def _check_index_is_named(index: Any) -> None:
+def _check_index_is_named(frame: Any) -> None:
     """Refuse unnamed levels, which would not be stored. Integer levels are taken to be row numbers."""
+    index = frame.index
     for level, name in enumerate(index.names):
         if name is None and len(index) and (labels := index.get_level_values(level)).inferred_type != "integer":
             raise SchemaMismatch(

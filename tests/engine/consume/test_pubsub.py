@@ -406,9 +406,10 @@ def test_producer_keeps_batches_within_the_topic_limit(store: jjq.Store) -> None
     refuse = store.create_topic("r#ephemeral", max_records=10, when_full="refuse")
     with store.producer(linger_ms=60_000, delivery_timeout_s=0) as producer:
         dropped, refused = [[producer.push(topic.name, b"v") for _ in range(25)] for topic in (newest, refuse)]
+        producer.flush()
+        assert {type(each.exception()) for each in refused[10:]} == {jjq.TopicFull}
     assert [each.result().offset for each in dropped] == [*range(10), *[-1] * 15]
     assert [each.result().offset for each in refused[:10]] == list(range(10))
-    assert {type(each.exception()) for each in refused[10:]} == {jjq.TopicFull}
 
 
 def test_an_ephemeral_topic_of_another_boot_is_gone(store: jjq.Store, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -81,6 +81,7 @@ def test_each_micro_batch_joins_the_current_rows_and_the_frame_keeps_its_own(spa
     assert set(stored(store)) == {(1, "Ann", "Ann"), (1, None, "Ann"), (2, "Bob", None)}
 
 
+@pytest.mark.core
 def test_foreach_batch_keeps_the_first_use_and_its_overwrite_loses_no_later_row(
     spark, store, customers, orders, tmp_path
 ):

@@ -21,7 +21,7 @@ class RefusedStream(DataSourceStreamReader):
         self._error = error
 
     @message_first()
-    def _refuse(self, *_: object) -> NoReturn:
+    def _refuse(self, *_: object, **__: object) -> NoReturn:
         raise self._error
 
     initialOffset = latestOffset = partitions = read = _refuse  # noqa: N815 - Spark's names

@@ -112,7 +112,8 @@ final class FormatTable extends BaseTable {
     description.put("schema", schema.json()).put("inferred", isInferred);
     description.put("micro_batch", isReadAnew);
     // Spark asks for a count while it plans, which must not fix the DataFrame before an action.
-    boolean counted = !hasSavedOptions && (isReadAnew || moment.isFixed() || TableReads.isRunning(this));
+    boolean counted =
+        !hasSavedOptions && (isReadAnew || moment.isFixed() || TableReads.isRunning(this));
     for (String option : NOT_COUNTED) {
       counted &= !options.containsKey(option);
     }

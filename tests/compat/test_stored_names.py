@@ -43,7 +43,7 @@ STORED_FIELDS = {
         changed_settings continues pushed_before former_ends backdated copy_of base_until mode replaces removed
         pipes backdated_from_end backdated_if_carried keeps_offsets is_only_marked copied is_strict before_key""",
     "jjq.history.versions:Change": "operation removed details",
-    "jjq.history.versions:WriteDetails": "command inserted updated deleted statement_id",
+    "jjq.history.versions:WriteDetails": "command inserted updated deleted statement_id user_metadata",
     "jjq.model:ChannelRow": "id topic_id topic name ack_timeout_us max_attempts ordered dead_letter paused created_at",
     "jjq.model:MergingFile": """
         topic_id topic partition uuid rows length crc meta_crc schema_version min_ts max_ts schema""",

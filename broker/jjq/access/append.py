@@ -135,7 +135,7 @@ def push_many(
     topic.refresh_before_rounding()
     while True:  # routes the rows again if the topic has gained partitions
         if hashes_keys:
-            topic.check_may_hash()
+            topic._check_may_hash()
         default_partition, partition_count = topic.choose(partition, None)
         routing = None
         if topic.key:

@@ -145,7 +145,7 @@ def route_rows(
     keys = table.column("_key")
     if topic.partitions == 1 or keys.null_count == len(keys):
         return [(default_partition, batch) for batch in table.to_batches()]
-    topic.check_may_hash()
+    topic._check_may_hash()
     routed_batches: list[tuple[int, pa.RecordBatch]] = []
     for batch in table.to_batches():
         routing = partition_of_each(batch.column(1), topic.partitions, default_partition)

@@ -288,7 +288,7 @@ class TopicState:
                     )
             return partition, 0
         if self._forbids_hashing and key is not None:
-            self.check_may_hash()
+            self._check_may_hash()
         count = self.partitions
         if count == 1:
             return 0, 1
@@ -298,7 +298,7 @@ class TopicState:
             return next(self._next_partition) % count, count
         return partition_of(key, count), count
 
-    def check_may_hash(self) -> None:
+    def _check_may_hash(self) -> None:
         """Raises InvalidArgument if jjq's hash would separate a key from the records that Kafka's producers gave it."""
         if self._forbids_hashing:
             self.refresh_for_write()  # the cleanup policy may have changed

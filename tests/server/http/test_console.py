@@ -510,6 +510,16 @@ def test_a_key_is_looked_up_and_deleted_with_its_sequence(console: Console, stor
     assert (users.config.sequence_by, users.table()["id"].to_pylist()) == ("at", [MARKUP])
 
 
+def test_delete_goes_to_the_partition_of_its_row(console: Console, store: jjq.Store) -> None:
+    users = store.create_topic("users", partitions=4, cleanup_policy="compact")
+    users.push(b"Ann", key="a", partition=(users.choose(None, b"a")[0] + 1) % 4)
+    console.open("topic/users/table")
+    console.expect("#table-note", ["1 key"])
+    console.confirm('Delete key "a"', "Delete")
+    console.expect("#table-note", ["0 keys"])
+    assert len(users.read(latest_by_key=True).read_all()) == 0
+
+
 def test_keyed_topic_is_created_read_as_a_table_and_changed(console: Console, store: jjq.Store) -> None:
     console.open()
     console.type("New topic…", "Enter", "users")

@@ -24,6 +24,7 @@ CONSUMERS = ["Subscriber", "Channel", "Pipe", "KafkaGroup"]
     ("reader", "steps"),
     [
         ("SparkSkippingStream", "bookmark delete_day add_column read restore push read"),
+        ("SparkCopy", "read add_column push read push add_column push read"),
         ("KafkaWithEpochs", "read rename_and_back read"),
         ("KafkaWithEpochs", f"back_up roll_back {'swap ' * 6} read recreate {'push_atomically ' * 8} read"),
         ("DeltaExport", f"back_up recreate {DAYS} read roll_back read"),

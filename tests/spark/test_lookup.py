@@ -5,6 +5,7 @@ import random
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from pathlib import Path
+from unittest import mock
 
 import pyarrow as pa
 import pytest
@@ -15,6 +16,7 @@ import jjq
 from jjq.server.auth.tokens import TokenFile
 from jjq.system import platform
 from pyspark_jjq import lookup, register_catalog
+from pyspark_jjq.schemas import topic_schema
 from pyspark_jjq.versions import SPARK
 from tests.support.brokers import serving
 from tests.support.spark_programs import store
@@ -211,7 +213,8 @@ def test_mistakes_are_refused_by_the_call(spark, store, users, selected, argumen
 def test_collations_are_refused_on_either_side(spark, store):
     collated = spark.sql("SELECT collate('a', 'UTF8_LCASE') AS id")
     binary = collated.selectExpr("collate(id, 'UTF8_BINARY') AS id")
-    save(collated, store)
+    with mock.patch("jjq.engine.topics.check_exact_key"):  # only earlier releases create such a key
+        store.create_topic("t", schema=topic_schema(collated.schema), key="id").push({"id": "a"})
     store.create_topic("words", schema={"id": str, "n": int}, key="id").push({"id": "a", "n": 1})
     with pytest.raises(jjq.SchemaMismatch):
         lookup(binary, "t", "id", path=store.path)

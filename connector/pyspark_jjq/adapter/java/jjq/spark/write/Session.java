@@ -28,7 +28,8 @@ public final class Session {
         session.put(name, SQLConf.get().getConfString(name));
       }
     }
-    for (String name : new String[] {RunningQuery.QUERY_ID, "spark.jobGroup.id", "spark.job.tags"}) {
+    for (String name :
+        new String[] {RunningQuery.QUERY_ID, "spark.jobGroup.id", "spark.job.tags"}) {
       session.put(name, SparkSession.active().sparkContext().getLocalProperty(name));
     }
     return arguments;

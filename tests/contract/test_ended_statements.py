@@ -1,7 +1,5 @@
 """The end of a statement removes the files of its lost attempts, and never those of another statement."""
 
-import uuid
-
 import pyarrow as pa
 import pytest
 
@@ -11,8 +9,8 @@ from tests.support.lost_attempts import count_uncommitted_files
 from tests.support.stores import assert_intact
 
 ROWS = pa.table({"id": [1, 2, 3, 4]})
-STATEMENT = uuid.uuid4().hex
-OTHER_STATEMENT = uuid.uuid4().hex
+STATEMENT = "a" * 32
+OTHER_STATEMENT = "b" * 32
 
 
 @pytest.fixture

@@ -98,7 +98,7 @@ class Topic(HidesInternals, TableSource, PushTarget):
         "retry_schema", "row", "select", "sized_snapshots", "snapshot_outlines", "stamps", "table_snapshots",
         "uses_snapshots", "read_latest", "table_parts", "pinned", "set_following",
         "follow", "refresh_for_write", "stay", "successor_row", "begin_copy", "keep_offsets",
-        "feed_versions", "visible_ends", "note_backdated", "version_details",
+        "feed_versions", "visible_ends", "note_backdated", "version_details", "check_delay",
     })  # fmt: skip
 
     def __init__(self, log: TopicLog, row: TopicRow) -> None:

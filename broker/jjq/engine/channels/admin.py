@@ -87,7 +87,7 @@ def plan_channel(topic: Topic, name: str, settings: Mapping[str, Any]) -> tuple[
     row = _apply_settings(row, settings)
     start = settings.get("start", "earliest")
     positions = resolve_positions(topic, start, "error")
-    refuse_start_in_base(topic, start, f"jjq channel create {topic.name} {name} --start")
+    refuse_start_in_base(topic, start, positions, f"jjq channel create {topic.name} {name} --start")
     return row, positions
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple
 from urllib.parse import quote
@@ -61,13 +61,14 @@ def resolve_positions(
     return positions
 
 
-def refuse_start_in_base(topic: Topic, start: Any, command: str, partitions: Iterable[int] | None = None) -> None:
+def refuse_start_in_base(topic: Topic, start: Any, positions: Mapping[int, LogPosition], command: str) -> None:
     """Raises DataLoss if `start` asks for rows of a base snapshot, which subscribers and channels do not deliver.
 
-    Call it after resolving `start`, so that it sees a base that was created meanwhile. `command` is the same call on
-    the command line, up to its position.
+    `positions` is the resolved start. `command` is the same call on the command line, up to its position.
     """
-    rows = omitted_base_rows(topic, start, partitions)
+    if not any(position.offset for position in positions.values()):  # a log that starts at 0 has no base
+        return
+    rows = omitted_base_rows(topic, start, positions)
     if not rows:
         return
     name = topic.name

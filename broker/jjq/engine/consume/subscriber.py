@@ -390,7 +390,7 @@ class EngineSubscriber(Subscriber):
                 positions = resolve_positions(self._topic, start, self.on_data_loss)
                 if isinstance(start, Mapping):
                     positions = {partition: position for partition, position in positions.items() if partition in start}
-                refuse_start_in_base(self._topic, start, f"jjq subscriber seek {self.name}", positions)
+                refuse_start_in_base(self._topic, start, positions, f"jjq subscriber seek {self.name}")
                 # A seek that fails may have taken effect, so refuse commits until the fetcher has moved too.
                 self._is_fenced = True
                 self._set_cursors(positions, only_forward=False)

@@ -30,7 +30,7 @@ def create(
         check_not_from_publish(topic.row, "a subscriber")
     if stored_row is None:
         positions = resolve_positions(topic, start, policy)
-        refuse_start_in_base(topic, start, f"jjq subscriber create {topic.name} {chosen_name} --start")
+        refuse_start_in_base(topic, start, positions, f"jjq subscriber create {topic.name} {chosen_name} --start")
         if context.catalog.add_subscriber(row, positions, topic.name):
             return EngineSubscriber(context, topic, row)
     stored_row = stored_row or context.catalog.subscriber(chosen_name)

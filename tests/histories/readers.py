@@ -122,6 +122,13 @@ class Head(Table):
         return self.topic().head(10**9, metadata=METADATA, latest_by_key=self.site.shape == KEYED).to_pylist()
 
 
+class DefaultRows(Table):
+    shapes = (KEYED,)
+
+    def read(self):
+        return self.topic().head(10**9, metadata=[name for name in METADATA if name != "_offset"]).to_pylist()
+
+
 class Lookup(Table):
     shapes = (KEYED,)
 
@@ -518,6 +525,26 @@ class SparkStream(_Records):
         handle, self.handle = self.handle, None
         if handle is not None:
             handle.stop()
+
+
+class SparkCopy(SparkStream):
+    """Passes on all columns, so it stops at a new one, and is restarted."""
+
+    shapes = (KEYED, TYPED)
+
+    @property
+    def spark_columns(self) -> dict[str, str]:
+        return {"metadata": ",".join(METADATA)}
+
+    def read(self):
+        while True:
+            try:
+                yield from super().read()
+                return
+            except jjq.SchemaMismatch as error:
+                if "columns" not in error.details:
+                    raise
+                self.close_handle()
 
 
 class SparkSkippingStream(SparkStream):

@@ -167,7 +167,14 @@ def count_where_range(t, count):
 @costs(RESULT)
 def head(t, count):
     with t.measuring(t.keyed) as (_, topic):
-        assert len(topic.head(count)) == count
+        assert len(topic.head(count, latest_by_key=False)) == count
+
+
+@costs(TABLE, tables=0.7)
+def head_of_table(t):
+    """Both tables are small beside the read-ahead of a snapshot, which limits this cost."""
+    with t.measuring(t.keyed) as (_, topic):
+        assert len(topic.head()) == 5
 
 
 @costs(RESULT)

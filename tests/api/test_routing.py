@@ -12,7 +12,8 @@ from jjq.access.topic_state import partition_of
 
 def routed(keys, partitions, default=0):
     table = pa.table({"_timestamp": pa.nulls(len(keys)), "_key": pa.array(keys, pa.binary()), "n": range(len(keys))})
-    return route_rows(SimpleNamespace(partitions=partitions), table.slice(1), None, default)
+    topic = SimpleNamespace(partitions=partitions, _check_may_hash=lambda: None)
+    return route_rows(topic, table.slice(1), None, default)
 
 
 @pytest.mark.parametrize("partitions", [2, 24, 1000, 10_000])

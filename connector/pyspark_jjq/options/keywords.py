@@ -56,6 +56,7 @@ class SinkKeywords(ConnectionKeywords, total=False):
     retentionBytes: object
     compression: object
     deadLetter: object
+    userMetadata: object
 
     createtopic: object
     mergeschema: object
@@ -69,3 +70,4 @@ class SinkKeywords(ConnectionKeywords, total=False):
     timestampcolumn: object
     retentionbytes: object
     deadletter: object
+    usermetadata: object

@@ -1,11 +1,13 @@
 """Calls that would lose records later are refused, and the advice in their errors works."""
 
+import asyncio
 import threading
 from datetime import UTC, datetime, timedelta
 
 import pytest
 
 import jjq
+from jjq.access import topic_state
 
 
 def values(topic):
@@ -83,6 +85,36 @@ def test_delay_beyond_the_retention_is_refused_until_the_topic_waits(store, sett
         for call in calls:
             call()
     assert values(topic) == [b"now", b"soon", b"late", b"late", b"late"]
+
+
+@pytest.mark.parametrize(
+    "push",
+    [
+        lambda topic: topic.push(b"late", delay=7200),
+        lambda topic: topic.push_many([b"late"], delay=7200),
+        lambda topic: asyncio.run(topic.apush(b"late", delay=7200)),
+    ],
+    ids=["push", "push_many", "apush"],
+)
+def test_open_handle_refuses_a_delay_beyond_a_new_retention(store, reopen, monkeypatch, push):
+    monkeypatch.setattr(topic_state, "DELAY_LIMIT_AGE_S", 0)
+    topic = store.create_topic("t")
+    reopen().alter_topic("t", retention="1 h")
+    with pytest.raises(jjq.InvalidArgument):
+        push(topic)
+    assert values(topic) == []
+
+
+def test_open_producer_learns_of_a_new_retention_after_its_next_write(store, reopen, monkeypatch):
+    monkeypatch.setattr(topic_state, "DELAY_LIMIT_AGE_S", 0)
+    store.create_topic("t")
+    with store.producer() as producer:
+        producer.push("t", b"first", delay=1).result()
+        reopen().alter_topic("t", retention="1 h")
+        for value in (b"second", b"third"):  # the writer refreshes between them
+            producer.push("t", value, delay=1).result()
+        with pytest.raises(jjq.InvalidArgument):
+            producer.push("t", b"late", delay=7200)
 
 
 def test_worker_shortens_its_backoff_to_fit_the_retention(store):

@@ -128,6 +128,7 @@ def push_many(
         key_list = [None if key is None else key_to_bytes(key) for key in keys]
     header_lists = None if headers is None else [check_headers(record_headers) for record_headers in headers]
     if delay is not None:
+        topic._refresh_delay_limit()
         header_lists = defer_all(header_lists, len(values), topic.check_delay(delay, log.now_us()))
     hashes_keys = partition is None and key_list is not None and any(key is not None for key in key_list)
     if atomic:  # a commit does not check how its partitions were chosen

@@ -50,9 +50,12 @@ class Push(NamedTuple):
     header_lists: list[Any] | None
     timestamp: Timestamp
     partition: int | None
+    delay: Delay
 
     def needs_refresh(self) -> bool:
-        """Whether the handle's definition refuses the push, although a newer one might not."""
+        """Whether a newer definition than the handle's might accept a refused push, or refuse its delay."""
+        if self.delay is not None and self.topic._is_delay_limit_outdated():
+            return True
         has_unchecked_row = self.request is None and self.topic.schema is not None
         return has_unchecked_row or (self.partition is not None and self.topic._may_be_new_partition(self.partition))
 
@@ -68,13 +71,13 @@ def take_push(
     if topic._row_format is None:
         if value is not None and type(value) is not bytes:
             value = topic.plain(value)
-        return Push(topic, None, value, key_bytes, pairs, timestamp, partition)
+        return Push(topic, None, value, key_bytes, pairs, timestamp, partition, delay)
     try:
         request = small_request(topic, value, key_bytes, pairs, timestamp)
     except InvalidArgument:
         request = None
     row = copy_row(value) if request is None else None
-    return Push(topic, request, row, key_bytes, pairs, timestamp, partition)
+    return Push(topic, request, row, key_bytes, pairs, timestamp, partition, delay)
 
 
 def send(push: Push) -> Position:
@@ -117,6 +120,9 @@ def _can_share(push: Push) -> bool:
 
 
 def _push_alone(push: Push) -> Position:
+    if push.delay is not None:
+        push.topic._refresh_delay_limit()
+        push.topic.check_delay(push.delay, push.topic._log.now_us())
     if push.request is not None:
         return append_single(push.topic, push.request, push.partition)
     headers = None if push.header_lists is None else push.header_lists[0]
@@ -148,7 +154,9 @@ def _refresh_handles(calls: Sequence[Call[Push]]) -> None:
 
 def _route(push: Push) -> tuple[int, Append]:
     """Checks a push against its handle's definition. Returns its partition, and the request that would append it alone."""
-    topic, request, value, key, pairs, timestamp, partition = push
+    topic, request, value, key, pairs, timestamp, partition, delay = push
+    if delay is not None:
+        topic.check_delay(delay, topic._log.now_us())
     if partition is not None:
         topic._check_known_partition(partition)
     row_format = topic._row_format

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
@@ -27,6 +28,8 @@ from jjq.model import Slice, TopicRow, check_name_is_current
 Headers = Mapping[str, bytes | str | None] | Sequence[tuple[str, bytes | str | None]] | None
 Timestamp = datetime | int | None
 
+DELAY_LIMIT_AGE_S = 1.0  # how long delayed pushes trust the retention that their handle has read
+
 
 def partition_of(key: bytes, partitions: int) -> int:
     """The partition a key belongs to: CRC32C (RFC 3720) of its bytes modulo the number of partitions."""
@@ -48,6 +51,7 @@ class TopicState:
     """The part of `Topic` that neither reads nor writes records."""
 
     _is_pinned = False  # see `TableSource.pinned`
+    _has_delayed_pushes = False  # whether a producer has used the handle with a delay
     _switches: Literal["never", "to write", "to consume"] = "to write"  # see `_switch`
 
     def __init__(self, source: DefinitionSource, row: TopicRow) -> None:
@@ -66,6 +70,7 @@ class TopicState:
         if row.id != self._row.id:  # another thread has moved the handle to a successor
             return
         self._row = row
+        self._row_read_at = time.monotonic()
         self._forbids_hashing = forbids_hashing(row)
         needs_format = self._row_format is None or self._row_format.version != row.schema_version
         if row.schema is not None and needs_format:
@@ -92,6 +97,14 @@ class TopicState:
             if current_row.name != row.name:  # the handle keeps the name by which it was opened
                 current_row = replace(current_row, name=row.name)
             self._set_row(current_row)
+
+    def _is_delay_limit_outdated(self) -> bool:
+        """Whether to refresh before a delayed push. An append does not tell the handle of a new retention."""
+        return time.monotonic() - self._row_read_at >= DELAY_LIMIT_AGE_S
+
+    def _refresh_delay_limit(self) -> None:
+        if self._is_delay_limit_outdated():
+            self.refresh_for_write()
 
     def check_delay(self, delay: object, now_us: int) -> int:
         """Returns when a record's `Delay` ends. Raises InvalidArgument if the record may have expired by then."""

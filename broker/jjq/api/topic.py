@@ -193,6 +193,8 @@ class Topic(HidesInternals, TableSource, PushTarget):
                 return make_position((destination, offset, timestamp_us))
         if partition is not None:
             self.check_partition(partition, for_write=True)
+        if delay is not None:
+            self._refresh_delay_limit()
         pairs = shared_pushes.header_lists(self, headers, delay)
         request = append.single_request(self, value, key_bytes, pairs, timestamp)
         return shared_pushes.append_single(self, request, partition)

@@ -168,6 +168,7 @@ class Producer:
             given_headers = None if headers is None else check_headers(headers)
             due_us = target.check_delay(delay, target._log.now_us())
             headers = defer(given_headers, due_us)
+            target._has_delayed_pushes = True
         if target._row_format is not None:
             try:
                 row_format, data, size = target._check_row(value)  # here, so that a bad row fails alone
@@ -509,6 +510,14 @@ class Producer:
                     self._finish(batch, None)
                 else:
                     self._deliver(batch, results.get(batch))
+            self._refresh_delay_limits(batches)
+
+    def _refresh_delay_limits(self, batches: list[PendingBatch]) -> None:
+        """Lets later delayed pushes see a new retention. The writer does this, so that `push` does not wait for it."""
+        for batch in batches:
+            if batch.topic._has_delayed_pushes and batch.offset >= 0 and not self._closed:
+                with contextlib.suppress(JjqError):  # the next write reports it
+                    batch.topic._refresh_delay_limit()
 
     def _start_clock(self, batches: list[PendingBatch]) -> None:
         """Records when a write to a broker begins, so that `close` can abandon it if it stalls.

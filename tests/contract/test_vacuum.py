@@ -203,6 +203,29 @@ def test_lagging_consumers_are_named_and_nothing_changes(store):
     assert len(topic.read().read_all()) == 0
 
 
+@pytest.mark.parametrize("remedy", ["revive", "discard"])
+def test_channel_with_a_dead_letter_is_named(store, remedy):
+    topic = create(store, key="id")
+    push(topic, ann=1, bob=2)
+    topic.delete(2)
+    with store.channel("t", "work", create=True) as channel:
+        first_delivery, *other_deliveries = channel.receive(3)
+        first_delivery.reject()
+        channel.ack_many(other_deliveries)
+
+        with pytest.raises(jjq.TopicInUse) as refusal:
+            store.vacuum("t", 0)
+
+        assert refusal.value.details["users"] == ["channel 'work'"]
+        if remedy == "revive":
+            assert channel.revive() == 1
+            channel.ack_many(channel.receive())
+        else:
+            store.empty_topic(channel.dead_letter)
+    store.vacuum("t", 0)
+    assert len(topic.read().read_all()) == 0
+
+
 @pytest.mark.parametrize("key", ["id", None])
 def test_subscriber_of_a_lagging_stream_is_named(store, key):
     topic = create(store, key=key)

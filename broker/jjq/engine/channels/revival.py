@@ -68,6 +68,16 @@ def revive_chosen(context: Context, topic: Topic, state: ChannelState, offsets: 
             return revived_count
 
 
+def find_revivable(context: Context, topic: Topic, state: ChannelState) -> Iterator[SourcePosition]:
+    """Yields the current positions of the records that `revive_all` would requeue. It changes nothing."""
+    try:
+        revival = _Revival(context, topic, state)
+    except TopicNotFound:
+        return
+    while not revival.is_complete:
+        yield from find_surviving(topic, revival.take_next())
+
+
 class _Revival:
     """One attempt to revive some dead letters: read the state, take the dead letters, and commit."""
 

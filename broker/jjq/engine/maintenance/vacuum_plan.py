@@ -11,12 +11,13 @@ import pyarrow as pa
 from jjq.catalog import commit_times, continuations
 from jjq.config import TopicConfig
 from jjq.engine import topics
+from jjq.engine.channels.revival import find_revivable
 from jjq.engine.feed_commits import FeedCommits
 from jjq.engine.swaps import hidden_topics
 from jjq.engine.swaps.correction_drafts import topics_being_corrected
 from jjq.engine.topic_log import open_topic
 from jjq.errors import Hint, InvalidArgument, TopicInUse
-from jjq.model import TablePart, TableRead, TopicRow, is_replaced
+from jjq.model import ChannelRow, TablePart, TableRead, TopicRow, is_replaced
 from jjq.scans.history import table_start_offsets, visible_from
 from jjq.storage.context import Context
 from jjq.storage.contracts import OffsetRange
@@ -57,10 +58,13 @@ def plan_vacuum(context: Context, name: str, cutoff: int) -> VacuumPlan:
         if end_offsets:
             base_moves.append(BaseMove(row, end_offsets))
     users = _find_lagging_streams(context, topic, old_topics, retained_topics)
+    channels_with_letters = []
     for move in base_moves:
         users |= _find_lagging_consumers(context, move)
+        channels_with_letters += _find_channels_with_dead_letters(context, move)
+    users.update(f"channel {channel.name!r}" for channel in channels_with_letters)
     if users:
-        raise _in_use_error(name, sorted(users))
+        raise _in_use_error(name, sorted(users), channels_with_letters)
     if base_moves and topics_being_corrected(recent_topics, context.now_us()):
         raise TopicInUse(
             f"topic {name!r} was not vacuumed, because a correction is reading its records",
@@ -133,6 +137,17 @@ def _find_lagging_consumers(context: Context, move: BaseMove) -> set[str]:
     return {consumer for consumer, partition, offset in positions if offset < move.end_offsets.get(partition, 0)}
 
 
+def _find_channels_with_dead_letters(context: Context, move: BaseMove) -> list[ChannelRow]:
+    """Returns the channels that could no longer revive a dead letter, because that needs its record in the log."""
+    channels = []
+    for channel in context.catalog.channels():
+        if channel.topic_id == move.topic.id:
+            records = find_revivable(context, open_topic(context, move.topic), context.catalog.channel_state(channel))
+            if any(record.offset < move.end_offsets.get(record.partition, 0) for record in records):
+                channels.append(channel)
+    return channels
+
+
 def _find_lagging_streams(
     context: Context, topic: TopicRow, old_topics: Iterable[TopicRow], retained_topics: Sequence[TopicRow]
 ) -> set[str]:
@@ -158,11 +173,17 @@ def _find_lagging_streams(
     return lagging_streams & earlier_subscribers
 
 
-def _in_use_error(name: str, users: list[str]) -> TopicInUse:
+def _in_use_error(name: str, users: list[str], channels_with_letters: Iterable[ChannelRow]) -> TopicInUse:
+    advice = "let them catch up, move or delete them, or choose a longer period"
+    for channel in channels_with_letters:
+        advice += (
+            f"; channel {channel.name!r} needs them for its dead letters, so revive and finish those, or discard them "
+            f"with `jjq topic empty {channel.dead_letter}`"
+        )
     return TopicInUse(
         f"topic {name!r} was not vacuumed, because these consumers still need records from before the period: "
         f"{', '.join(users)}",
-        hint=Hint("let them catch up, move or delete them, or choose a longer period"),
+        hint=Hint(advice),
         topic=name,
         users=users,
     )

@@ -82,6 +82,8 @@ def test_existing_column_refuses_the_push(store):
         nested.push_table(pd.DataFrame({"user": [ANN]}))
     top.push_many([ANN.model_dump(), dict(ANN), dataclasses.asdict(BOB)])
     assert [row["password"] for row in rows_of(top)] == [None, "secret", "secret"]
+    nested.push({"user": dict(ANN)})
+    assert [row["user"]["password"] for row in rows_of(nested)] == ["secret"]
 
 
 @pytest.mark.embedded

@@ -88,7 +88,7 @@ def as_row_for(value: Any, target: pa.Schema | pa.StructType) -> Mapping[Any, An
             raise ExcludedField(
                 f"{kind.__name__} excludes {name!r} from its output, but the topic stores that field; in place "
                 "of the object, pass model.model_dump() to store null, or dict(model) to store the value (for a "
-                "dataclass, dataclasses.asdict)"
+                f"dataclass, dataclasses.asdict). In a nested model, replace the inner {kind.__name__} that way"
             )
     return as_mapping(value)
 

@@ -202,6 +202,6 @@ def check_topic(topic: Topic) -> None:
             remedy = "push a record without the values for each key"
         raise InvalidArgument(
             f"topic {topic.name!r} {'has a key' if topic.key else 'is or was compacted'}, so it cannot be redacted; "
-            f"{remedy}, and set a history so that earlier records expire"
+            f"{remedy}, and then erase the earlier records with vacuum (`jjq topic vacuum {topic.name} --hours 0`)"
         )
     check_may_change(topic)

@@ -169,13 +169,11 @@ def run_cli(arguments: list[str], stdin: str = "", **variables: str) -> Result:
 
 
 @contextlib.contextmanager
-def broker(store: Path | str, *flags: str, release: Release | None = None) -> Iterator[dict[str, Any]]:
-    """Runs `jjq serve` of this checkout or a release on free loopback ports. Yields the JSON that it prints."""
+def broker(store: Path | str, *flags: str) -> Iterator[dict[str, Any]]:
+    """Runs `jjq serve` on free loopback ports. Yields the JSON that it prints."""
     command = [sys.executable, "-m", "jjq", "serve", "--store", str(store), "--json", *flags]
     command += ["--host", "127.0.0.1", "--flight-port", "0", "--http-port", "0", "--log-level", "error"]
-    with subprocess.Popen(
-        command, env=(release.environment if release else environment)(), stdout=subprocess.PIPE
-    ) as process:
+    with subprocess.Popen(command, env=environment(), stdout=subprocess.PIPE) as process:
         try:
             ready = process.stdout.readline()
             assert ready, "the broker did not start; see its standard error"

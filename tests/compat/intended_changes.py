@@ -27,6 +27,7 @@ class IntendedChange(NamedTuple):
         parent[last_key] = self.new_value
 
 
+_ASK_FOR_LOG = "Add `latest_by_key=False`"
 _TABLE_READS = ("count", "head", "scan_polars", "to_pandas", "to_polars")
 _TOPIC_MEMBERS = (("names", "jjq:Topic"), ("members", "embedded jjq:Topic"), ("members", "remote jjq:Topic"))
 _KEYED_EXPORT = 'export stock filtered.jsonl --where "number > 1" --json'
@@ -35,11 +36,11 @@ _EXPORT_RESULT = {"topic": "stock", "file": "filtered.jsonl", "format": "json", 
 INTENDED_CHANGES = [
     # Without a start, these calls give a keyed topic's current rows.
     *(
-        IntendedChange("to_pandas", recording, (key, "members", method, "defaults", "start"), "'earliest'", "None")
+        IntendedChange(_ASK_FOR_LOG, recording, (key, "members", method, "defaults", "start"), "'earliest'", "None")
         for recording, key in _TOPIC_MEMBERS
         for method in _TABLE_READS
     ),
     # An export of a keyed topic must choose rows or changes.
-    IntendedChange("--changes", "cli", (_KEYED_EXPORT, "exit"), 0, 2),
-    IntendedChange("--changes", "cli", (_KEYED_EXPORT, "stdout"), [_EXPORT_RESULT], []),
+    IntendedChange("Add `--changes` for", "cli", (_KEYED_EXPORT, "exit"), 0, 2),
+    IntendedChange("Add `--changes` for", "cli", (_KEYED_EXPORT, "stdout"), [_EXPORT_RESULT], []),
 ]

@@ -26,8 +26,9 @@ from jjq.base.checks import live_members
 from jjq.base.clock import now_us
 from jjq.base.forks import register_at_fork
 from jjq.base.shortages import USE_TEMPORARY
-from jjq.catalog.statements import QUERIES, additions, migrations
+from jjq.catalog.statements import QUERIES, migrations
 from jjq.directory.layout import BACKUP_MARKER
+from jjq.directory.sqlite_additions import ADDITIONS, REPLACED_MESSAGE, TRIGGERS, missing_additions
 from jjq.errors import StoreClosed, StoreError, StoreFormat, StoreReadOnly, TopicDeleted
 from jjq.system import files
 
@@ -58,50 +59,6 @@ def check_sqlite_version() -> None:
         )
         error.retryable = False
         raise error
-
-
-_PLAIN_LENGTHS = """
-CREATE TABLE IF NOT EXISTS plain_lengths (
-    length INTEGER NOT NULL, meta_crc INTEGER NOT NULL, plain_length INTEGER NOT NULL, PRIMARY KEY (length, meta_crc)
-);"""  # a shared store has no such table
-_ADDITIONS = re.sub(r"--[^\n]*", "", "\n".join([*additions().values(), _PLAIN_LENGTHS]))
-# Refuses writes to a replaced topic, also those of older versions, which report any such error as damage. A swap closes
-# the active files, so every later write has to start a file or move a partition's end.
-_REPLACED = "the topic was replaced, so nothing was written; open it again by its name"
-_REPLACED_TRIGGER = f"""
-CREATE TRIGGER IF NOT EXISTS replaced_topics_are_closed BEFORE UPDATE ON partitions
-WHEN OLD.active IS NULL AND (NEW.active IS NOT NULL OR NEW.end_offset > OLD.end_offset)
-AND (SELECT name FROM topics WHERE id = NEW.topic_id) LIKE '#replaced%'
-BEGIN SELECT RAISE(ABORT, '{_REPLACED}. No repair is needed'); END"""  # noqa: S608 - a constant
-# SQLite enforces foreign keys only for connections that ask. A trigger also covers the deletes of older versions.
-_STATISTICS_TRIGGER = """
-CREATE TRIGGER IF NOT EXISTS statistics_end_with_their_file AFTER DELETE ON segments
-BEGIN DELETE FROM file_statistics WHERE uuid = OLD.uuid; END"""
-_FEED_VERSIONS_TRIGGER = """
-CREATE TRIGGER IF NOT EXISTS feeds_keep_their_versions AFTER DELETE ON versions
-WHEN EXISTS (SELECT 1 FROM topics WHERE id = OLD.topic_id)
-BEGIN INSERT OR IGNORE INTO feed_versions
-VALUES (OLD.topic_id, OLD.number, OLD.recorded_at, OLD.operation, OLD.ends, OLD.lineages, 0); END"""
-_VERSION_DETAILS_TRIGGER = """
-CREATE TRIGGER IF NOT EXISTS details_end_with_their_version AFTER DELETE ON versions
-BEGIN DELETE FROM version_details WHERE origin = OLD.origin AND number = OLD.number; END"""
-_USER_METADATA_TRIGGER = """
-CREATE TRIGGER IF NOT EXISTS user_metadata_ends_with_its_version AFTER DELETE ON versions
-BEGIN DELETE FROM version_user_metadata WHERE origin = OLD.origin AND number = OLD.number; END"""
-_TRIGGERS = (
-    _REPLACED_TRIGGER,
-    _STATISTICS_TRIGGER,
-    _FEED_VERSIONS_TRIGGER,
-    _VERSION_DETAILS_TRIGGER,
-    _USER_METADATA_TRIGGER,
-)
-
-
-def _missing_additions(connection: sqlite3.Connection) -> list[str]:
-    """The statements that create the added tables and indexes which this catalog lacks."""
-    existing_names = {name for (name,) in connection.execute("SELECT name FROM sqlite_master").fetchall()}
-    named_statements = ((re.search(r"IF NOT EXISTS (\w+)", sql), sql) for sql in [*_ADDITIONS.split(";"), *_TRIGGERS])
-    return [statement for name, statement in named_statements if name and name[1] not in existing_names]
 
 
 def _run_script(connection: sqlite3.Connection, sql: str) -> None:
@@ -326,7 +283,7 @@ class SqliteDriver:
         steps = migrations()
         with self._mutex, self._translate_errors():
             connection = self._idle_connection()
-            if self._check_version(connection) == steps[-1][0] and not _missing_additions(connection):
+            if self._check_version(connection) == steps[-1][0] and not missing_additions(connection):
                 return
         with self.write(durable=True) as tx:
             connection = tx.connection
@@ -335,8 +292,8 @@ class SqliteDriver:
                 if number > version:
                     _run_script(connection, sql)
                     connection.execute(f"PRAGMA user_version = {number}")
-            _run_script(connection, _ADDITIONS)
-            for trigger in _TRIGGERS:
+            _run_script(connection, ADDITIONS)
+            for trigger in TRIGGERS:
                 connection.execute(trigger)
 
     def _check_version(self, connection: sqlite3.Connection) -> int:
@@ -444,7 +401,7 @@ class SqliteDriver:
             try:
                 if self.read_only:
                     self._check_version(connection)  # `migrate` checks writable catalogs
-                    if missing_tables := [sql for sql in _missing_additions(connection) if "CREATE TABLE" in sql]:
+                    if missing_tables := [sql for sql in missing_additions(connection) if "CREATE TABLE" in sql]:
                         # Create empty in-memory stand-ins for the missing tables. SQLite prefers a real table as soon
                         # as a writer has created it.
                         connection.execute("ATTACH ':memory:' AS fallback")
@@ -529,8 +486,8 @@ class SqliteDriver:
                 reason = f"database or disk is full{files.FULL_DISK_ADVICE}"
             raise StoreError(f"the catalog {self.path} cannot be used: {reason}", path=str(self.path)) from error
         except sqlite3.DatabaseError as error:
-            if _REPLACED in str(error):
-                raise TopicDeleted(_REPLACED) from None
+            if REPLACED_MESSAGE in str(error):
+                raise TopicDeleted(REPLACED_MESSAGE) from None
             raise StoreFormat(
                 f"the catalog {self.path} is damaged ({error}); `jjq repair` rebuilds it from the segment files",
                 path=str(self.path),

@@ -132,6 +132,7 @@ def joined(rows):
 QUERIES = {
     "filter on the other column": (lambda rows: rows.where("at.x > 0").select("id"), False, False),
     "changed copy": (lambda rows: rows.where("id > 0").withColumn("id", f.col("id") + 1), True, True),
+    "masked copy": (lambda rows: rows.withColumn("id", f.lit(0)), True, True),
     "only the struct": (lambda rows: rows.select("at"), False, True),
     "one field": (lambda rows: rows.select("id", "at.x"), False, False),
     "flattened": (lambda rows: rows.select("id", "at.*"), True, True),

@@ -82,7 +82,9 @@ final class PassedColumns {
     if (node instanceof Project || node instanceof Aggregate) {
       for (Object column : PlanNodes.list(node.expressions())) {
         if (column instanceof NamedExpression && (node instanceof Project || keepsValues(column))) {
-          output.put(((NamedExpression) column).exprId(), sources((Expression) column, input));
+          Set<Object> sources = new HashSet<Object>(sources((Expression) column, input));
+          sources.addAll(replacedSources(node, (NamedExpression) column, input));
+          output.put(((NamedExpression) column).exprId(), sources);
         }
       }
       return output;
@@ -103,10 +105,23 @@ final class PassedColumns {
     return output;
   }
 
+  /** A query that replaces a column with withColumn is still a copy, so that column counts too. */
+  private Set<Object> replacedSources(
+      LogicalPlan node, NamedExpression column, Map<Object, Object> input) {
+    if (node instanceof Project && column instanceof Alias) {
+      for (Object inputColumn : PlanNodes.list(PlanNodes.child(node, 0).output())) {
+        if (((Attribute) inputColumn).name().equalsIgnoreCase(column.name())) {
+          return sources((Expression) inputColumn, input);
+        }
+      }
+    }
+    return new HashSet<Object>();
+  }
+
   private Map<Object, Object> scanSources(LogicalPlan scan) {
     Map<Object, Object> output = new HashMap<Object, Object>();
-    for (Object each : PlanNodes.list(scan.output())) {
-      Attribute column = (Attribute) each;
+    for (Object attribute : PlanNodes.list(scan.output())) {
+      Attribute column = (Attribute) attribute;
       scanNames.put(column.exprId(), column.name());
       Set<Object> sources = new HashSet<Object>();
       sources.add(path(column));

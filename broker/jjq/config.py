@@ -280,7 +280,8 @@ def check_keyed_retention(name: str, config: TopicConfig, earlier_configs: Itera
             f'pass {arguments}, and {purpose}, history="7 days"',
             cli=f"use {flags}, and {purpose}, --history 7d",
             http=f'set {fields_to_clear}, and {purpose}, "history": "7 days"',
-            spark=f"set {properties}, and {purpose}, the table property history '7 days'",
+            spark=f"set {properties}, and {purpose}, the table property history '7 days', or in Python, "
+            f'store.alter_topic({name!r}, history="7 days")',
         ),
     )
 

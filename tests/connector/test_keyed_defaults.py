@@ -86,6 +86,27 @@ def test_rows_include_those_of_a_base(store):
     assert read_both_ways(store, topic="t") == (["id", "name"], CURRENT)
 
 
+@pytest.mark.parametrize("options", [{"latestByKey": False}, {"startingOffsets": "earliest"}], ids=str)
+def test_copy_of_the_changes_has_the_rows_that_a_vacuum_moved_to_the_base(store, options):
+    topic = create_users(store, partitions=2)
+    store.vacuum("t", 0)
+    topic.delete(3)
+    changes = read_both_ways(store, topic="t", **options)
+    assert changes == (["id", "name", "_deleted"], [*CURRENT, (3, None)])
+
+
+@pytest.mark.embedded
+def test_stream_behind_a_vacuum_gets_every_row_with_a_new_checkpoint(store):
+    create_users(store)
+    reader = stream(store, latestByKey=False, maxOffsetsPerTrigger=1)
+    position, _ = advance(reader, reader.initialOffset())
+    store.vacuum("t", 0)
+    with pytest.raises(jjq.DataLoss, match="new checkpoint"):
+        advance(reader, position)
+    reader = stream(store, latestByKey=False, startingOffsets="earliest")
+    assert pairs(advance(reader, reader.initialOffset())[1]) == CURRENT
+
+
 @pytest.mark.embedded
 def test_assigned_partitions_have_their_current_rows(store):
     create_users(store, partitions=2)

@@ -155,8 +155,7 @@ def test_a_new_base_moves_no_row(store, monkeypatch, options, size):
     pass_history(store)
     assert all(at.start == at.end for at in store.topic("t").offsets())
     assert repeated(store, start, end, **options) == expected
-    if options:  # a batch read of the log leaves the base out
-        assert loaded(store, **options) == first_load
+    assert loaded(store, **options) == first_load
 
 
 @pytest.mark.parametrize("size", ["small", pytest.param("large", marks=pytest.mark.slow)])

@@ -105,6 +105,8 @@ def test_end_or_version_gives_the_rows_of_that_time(orders):
 def test_rows_of_a_base_are_included(store, orders):
     pass_history(store, "orders")
     assert rows_of(orders) == ROWS
+    assert orders.to_pandas(latest_by_key=False)["cents"].tolist() == [row["cents"] for row in ROWS]
+    assert orders.count("earliest") == 0
 
 
 def test_earlier_handles_and_versions_of_a_topic_that_got_a_key(store):

@@ -114,12 +114,13 @@ def library(read, remote=False, past=False, **options):
         return pairs(batches.read_all())
 
 
-@reader("python_head", Model.records)
-@reader("flight_head", Model.records, remote=True)
-def counted_head(read, remote=False):
+@reader("python_head", Model.records, start="earliest")
+@reader("flight_head", Model.records, remote=True, start="earliest")
+@reader("python_changes", Model.base_and_records, latest_by_key=False)
+def counted_head(read, remote=False, **options):
     topic = (read.flight if remote else read.store).topic("t")
-    count = topic.count(latest_by_key=False)
-    rows = topic.head(count + 1, latest_by_key=False)
+    count = topic.count(**options)
+    rows = topic.head(count + 1, **options)
     assert len(rows) == count
     read.meanwhile()
     return pairs(rows)
@@ -292,7 +293,7 @@ def run_tasks(read, source, tasks):
     return pairs(spark.rows(source, tasks))
 
 
-@reader("spark_log", Model.records, latestByKey=False, filters=True)
+@reader("spark_log", Model.base_and_records, latestByKey=False, filters=True)
 @reader("spark_default", Model.table, KEYED)
 @reader("spark_default_past", Model.past_table, KEYED, past=True)
 @reader("spark_table", Model.table, TABLES, latestByKey=True)
@@ -365,7 +366,7 @@ def catalog(read, namespace=(), past=False, **options):
     return found
 
 
-@reader("adapter_log", Model.records, latestByKey=False, filters=True)
+@reader("adapter_log", Model.base_and_records, startingOffsets="earliest", filters=True)
 @reader("adapter_default", Model.table, KEYED)
 @reader("adapter_default_past", Model.past_table, KEYED, past=True)
 @reader("adapter_table", Model.table, TABLES, latestByKey=True)
@@ -378,7 +379,8 @@ def format_with_adapter(read, past=False, **options):
     given = spark.location_option(read.store) | {"topic": "t"} | ending | {k: str(v) for k, v in options.items()}
     request = {"options": given, "format": {"schema": DefaultSource(given).schema().json(), "inferred": True}}
     request["moment"] = catalog_request(read, "size", moment={}, **request)[0]["moment"]
-    counted = options in ({}, {"latestByKey": False}) and catalog_request(read, "count", **request)[0]
+    is_log = options == {"startingOffsets": "earliest"} and not read.model.in_base  # a moving base changes the count
+    counted = (not options or is_log) and catalog_request(read, "count", **request)[0]
     _, scan = catalog_request(read, "scan", cores=1, **request)
     found = run_tasks(read, scan, scan.partitions())
     assert not counted or counted["count"] == len(found)

@@ -705,8 +705,8 @@ class Topic(HidesInternals, TableSource, PushTarget):
         """The number of rows. It takes the arguments of `read`, but a keyed topic gives its current rows by default.
 
         A keyed topic gives its log if there is a `start`, if the options name `_deleted` or `_offset`, or with
-        `latest_by_key=False`. Otherwise a compacted topic gives the rows of its base, and then its records. A plain
-        count of a log comes from the offsets. Any other reads only the columns that select the rows.
+        `latest_by_key=False`. Without a `start`, a log begins with the rows of its base. A plain count of a log comes
+        from the offsets. Any other reads only the columns that select the rows.
         """
         check_keywords("count", options, _READ_KEYWORDS)
         return self._run_on_rows(start, end, options, self._count)
@@ -717,7 +717,8 @@ class Topic(HidesInternals, TableSource, PushTarget):
         """Calls `run` with a scan of the rows that `count` describes."""
         scan = self._create_scan("earliest" if start is None else start, end, options)
         if _has_chosen_rows(scan, start, options):
-            return self._run_scan(scan, run)
+            with_base = start is None and not scan.current and scan.version is None
+            return self._run_scan(replace(scan, with_base=with_base), run)
         return self._run_scan(scan, lambda scan: run(default_rows.as_table(scan)))
 
     def _count(self, scan: Scan) -> int:

@@ -39,6 +39,7 @@ class FirstUse:
     starting: str | None = None  # the times that relative boundaries had
     ending: str | None = None
     latest_by_key: bool = False  # by its option, or as the default for a keyed topic
+    with_base: bool = False
     layout: Layout = ()
     is_small: bool = False  # reading all rows takes less time than planning a pruned read
 

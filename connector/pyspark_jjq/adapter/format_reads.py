@@ -107,7 +107,7 @@ class FormatReader(_FixedReader, QueryReader):
         options = read.options()
         self.first_use = FirstUse.from_json(request["moment"])
         if request["moment"] and not options.live_read:
-            options = replace(options, latest_by_key=self.first_use.latest_by_key)
+            options = replace(options, latest_by_key=self.first_use.latest_by_key, with_base=self.first_use.with_base)
             topics = _fixed_topics(options, self.first_use)
         else:
             options, topics = open_batch_topics(options, read.schema)
@@ -126,7 +126,7 @@ class FormatReader(_FixedReader, QueryReader):
         names = {fixed_topic.id: fixed_topic.name for fixed_topic in self.first_use.topics} if topics else {}
         rows = replace(rows, where=None if where == ALWAYS else where, topic_names=names)
         QueryReader.__init__(self, options, rows, list(names), topics)
-        self.is_counted = not options.latest_by_key
+        self.is_counted = not (options.latest_by_key or options.with_base)
         self._pushed_filter = pushed_filter if options.push_down_predicate else None
         if options.live_read:
             self._declared_rows = RowFormat.of(topics, read.schema, without_column_options(options), is_pruned=True)
@@ -227,6 +227,7 @@ def _fix_first_use(options: SourceOptions, topics: Sequence[Topic], unpruned_row
         starting=starting.text if starting else None,
         ending=ending.text if ending else None,
         latest_by_key=options.latest_by_key,
+        with_base=options.with_base,
     )
     return _with_layout(first_use, options, unpruned_rows)
 

@@ -134,6 +134,7 @@ class SourceOptions:
     where: str | None = None
     latest_by_key: bool = False
     sets_latest_by_key: bool = False  # to either value
+    with_base: bool = False  # a batch read of the log begins with the rows of the bases; see `keyed_reads`
     include_deletes: bool = False
     change_feed: bool = False
     by_version: bool = False  # it has startingVersion or endingVersion

@@ -6,6 +6,8 @@
 - Any other batch read of one keyed topic returns its current rows. One of several topics is refused.
 - A stream is refused.
 
+A batch read of the changes from the beginning first returns the rows of the topic's base, as a stream does.
+
 Spark asks for the schema before it plans a read, and may do so in another process. An inferred schema has `_deleted`
 exactly if the read returns changes, so both steps reach the same decision.
 """
@@ -18,8 +20,8 @@ from dataclasses import replace
 from pyspark.sql.types import StructType
 
 from jjq import InvalidArgument, Topic
-from jjq.integration import DELETED
-from pyspark_jjq.options.boundaries import Instant
+from jjq.integration import DELETED, has_bases
+from pyspark_jjq.options.boundaries import EARLIEST, Instant
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read.rows import filter_column_names
 from pyspark_jjq.stores import open_topics
@@ -28,13 +30,13 @@ _LOG_COLUMNS = frozenset({DELETED, "_offset"})
 
 
 def open_batch_topics(options: SourceOptions, schema: StructType | None) -> tuple[SourceOptions, list[Topic]]:
-    """Return a batch read's topics, and its options with `latest_by_key` decided. Raises InvalidArgument.
+    """Return a batch read's topics, and its options with `latest_by_key` and `with_base` decided.
 
-    `schema` is None while Spark infers it.
+    `schema` is None while Spark infers it. Raises InvalidArgument.
     """
     topics = open_topics(options.path, options.selection)
     if _has_chosen(options) or not any(topic.key for topic in topics) or _asks_for_log(options, schema, topics):
-        return options, topics
+        return replace(options, with_base=_needs_base(options, topics)), topics
     # A pattern counts as several topics, so that a job's result does not depend on how many exist.
     if len(options.selection.names) != 1:
         raise _several_topics_error(topics)
@@ -49,11 +51,17 @@ def check_stream_choice(options: SourceOptions, topic: Topic) -> None:
     if topic.key and not _has_chosen(options):
         raise InvalidArgument(
             f"topic {topic.name!r} is keyed, so a stream reads its changes, and a select or filter can lose the deletes. "
-            f'Add .option("latestByKey", False) to get every change with the column {DELETED}, or '
+            f'Add .option("latestByKey", False) to get every change, and keep the column {DELETED} in any select. Or add '
             '.option("readChangeFeed", True) to get the earlier values too. An existing checkpoint continues',
             option="latestByKey",
             topic=topic.name,
         )
+
+
+def _needs_base(options: SourceOptions, topics: Sequence[Topic]) -> bool:
+    if options.latest_by_key or options.starting not in (None, EARLIEST) or options.selection.version is not None:
+        return False
+    return any(has_bases(topic.row.config) for topic in topics)
 
 
 def _has_chosen(options: SourceOptions) -> bool:

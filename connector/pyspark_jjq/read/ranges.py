@@ -48,6 +48,9 @@ class LossPolicy:
             self._logged_losses.add(key)
             log.warning("%s; continuing because failOnDataLoss is false", message)
 
+    def describe_missing_records(self, loss: DataLoss, name: str) -> str:
+        return str(loss)
+
 
 def edge_positions(view: TopicView, end: bool) -> TopicPositions:
     """Return the first (or with `end` the next) position of every partition."""
@@ -301,7 +304,12 @@ def _plan_surviving(
         return list(topic.reader.plan(partition, start_offset, end_offset))
     except DataLoss as loss:
         policy.report_loss(
-            str(loss), topic=topic.name, partition=partition, asked=loss.asked, earliest=loss.earliest, lost=loss.lost
+            policy.describe_missing_records(loss, topic.name),
+            topic=topic.name,
+            partition=partition,
+            asked=loss.asked,
+            earliest=loss.earliest,
+            lost=loss.lost,
         )
         return list(topic.reader.plan(partition, start_offset, end_offset, skip_lost=True))
 

@@ -283,7 +283,7 @@ class BatchReader(DataSourceReader):
             )
         self.options = options
         self.rows = rows
-        self._with_base = with_base or options.change_feed
+        self._with_base = with_base or options.with_base or options.change_feed
 
     @message_first()
     def partitions(self) -> Sequence[InputPartition]:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from jjq import Forbidden, TopicDeleted
-from jjq.integration import is_hidden, key_statement
+from jjq import DataLoss, Forbidden, TopicDeleted
+from jjq.integration import has_bases, is_hidden, key_statement
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read.offsets import StreamPosition
 from pyspark_jjq.read.ranges import LossPolicy
@@ -36,6 +36,15 @@ class StreamLosses(LossPolicy):
         self._path = options.path
         self._skips_corrections = options.skip_change_commits
         self._is_feed = options.change_feed
+
+    def describe_missing_records(self, loss: DataLoss, name: str) -> str:
+        topic = find_topic(open_store(self._path), name)
+        if topic is None or not has_bases(topic.row.config):
+            return str(loss)
+        return (
+            f"{loss}. A history or a vacuum has merged them into the topic's base. To get every current row, "
+            f"{START_OVER}. A query that continues misses their updates and deletes, so its target stays wrong"
+        )
 
     def report_deleted(self, name: str, topic_id: str | None = None) -> None:
         self.report_loss(self._describe_rename(name, topic_id) or f"topic {name!r} was deleted", topic=name)

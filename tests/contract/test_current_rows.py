@@ -109,6 +109,16 @@ def test_rows_of_a_base_are_included(store, orders):
     assert orders.count("earliest") == 0
 
 
+def test_changes_cannot_end_within_the_base(store, orders):
+    before_last_row = moment()
+    orders.push({"id": 9, "cents": 9})
+    pass_history(store, "orders")
+    for end in (before_last_row, dict.fromkeys(range(orders.partitions), 1)):
+        with pytest.raises(jjq.DataLoss):
+            orders.to_pandas(end=end, latest_by_key=False)
+    assert orders.count(end=moment(), latest_by_key=False) == len(ROWS) + 1
+
+
 def test_earlier_handles_and_versions_of_a_topic_that_got_a_key(store):
     topic = store.create_topic("t", schema={"id": int, "cents": int}, sync="none")
     topic.push({"id": 1, "cents": 100})

@@ -130,11 +130,12 @@ def _resolve_ranges(
     )
     table_starts = history.table_start_offsets(offsets, base_snapshots.values())
     log_ends = {bounds.partition: bounds.end for bounds in offsets}
+    selected_bases = [snapshot for p, snapshot in base_snapshots.items() if p in partition_set]
+    if selected_bases and not scan.current and not scan.changes:  # a base has rows from after such an end
+        history.check_bases(topic, selected_bases, "earliest", scan.end)
     if scan.current:
         history.check_replaced(topic, end_positions.values())
-        history.check_bases(
-            topic, [snapshot for p, snapshot in base_snapshots.items() if p in partition_set], scan.start, scan.end
-        )
+        history.check_bases(topic, selected_bases, scan.start, scan.end)
         try:
             tables = (
                 replace(bounds, start=table_starts[bounds.partition])
@@ -148,9 +149,7 @@ def _resolve_ranges(
         if not scan.from_point:
             _warn_of_feed_start(scan, offsets, resolved_starts)
         try:
-            history.check_bases(
-                topic, [snapshot for p, snapshot in base_snapshots.items() if p in partition_set], scan.start, scan.end
-            )
+            history.check_bases(topic, selected_bases, scan.start, scan.end)
             _check_feed(
                 scan,
                 [

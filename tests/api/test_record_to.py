@@ -393,6 +393,12 @@ def test_value_that_may_be_converted_already_needs_pushed_as():
     assert stored.to(kind, pushed_as="dict").x == "hello"
 
 
+@pytest.mark.parametrize("hint", [pydantic.Base64Bytes, pydantic.Base64UrlBytes, pydantic.Base64Bytes | None])
+def test_binary_content_of_a_base64_field_needs_no_pushed_as(hint):
+    content = b"\xffaGVsbG8="  # pydantic would skip the first byte, and decode the rest
+    assert record({"x": content}).to(model(hint)).x == content
+
+
 @pytest.mark.parametrize(
     ("annotation", "stored", "expected", "warnings"),
     [

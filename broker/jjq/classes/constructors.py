@@ -79,6 +79,7 @@ def construct(kind: Any, copy_values: Callable[[], FieldValues]) -> Any:
     if instance is not None and not wrong_fields:
         return instance
     converted_fields = set() if instance is None else wrong_fields  # the fields that are also valid as input
+    converted_fields = {name for name in converted_fields if not _is_decoded_base64(kind, name, stored_values[name])}
     modes: dict[str, str] = {}  # of the fields that are passed in serialised form
 
     def build_inputs() -> FieldValues:
@@ -118,6 +119,19 @@ def _json_fields(kind: Any) -> list[str]:
 
     fields = pydantic_fields(kind) if hasattr(kind, "__pydantic_validator__") else {}
     return [name for name, info in fields.items() if has_json(info.rebuild_annotation())]
+
+
+def _is_decoded_base64(kind: Any, name: str, value: Any) -> bool:
+    """Whether a Base64 field has binary content. pydantic accepts that as input too, by skipping invalid bytes."""
+    if not isinstance(value, bytes) or value.isascii() or not hasattr(kind, "__pydantic_validator__"):
+        return False
+    pydantic = sys.modules["pydantic"]
+    encoders = (pydantic.types.Base64Encoder, pydantic.types.Base64UrlEncoder)
+
+    def has_base64(hint: Any) -> bool:
+        return getattr(hint, "encoder", None) in encoders or any(map(has_base64, get_args(hint)))
+
+    return has_base64(pydantic_fields(kind)[name].rebuild_annotation())
 
 
 def _try_instantiate(

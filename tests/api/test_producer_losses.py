@@ -39,6 +39,17 @@ def test_block_raises_for_a_loss_that_nobody_saw(store, checked_count):
     assert (raised.value.outcome, raised.value.retryable) == ("partial", False)
 
 
+@pytest.mark.parametrize(("code", "expected"), [(0, jjq.JjqError), (None, jjq.JjqError), (3, SystemExit)])
+def test_exit_does_not_report_success_after_a_loss(store, code, expected):
+    def run():
+        with store.producer(linger_ms=60_000) as producer:
+            lose(store, producer)
+            raise SystemExit(code)
+
+    with pytest.raises(expected):
+        run()
+
+
 def test_on_error_reports_the_loss(store):
     failures = []
     with store.producer(linger_ms=60_000, on_error=failures.append) as producer:

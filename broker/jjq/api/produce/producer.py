@@ -434,15 +434,17 @@ class Producer:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.close()
-        if kind is None:
+        if _is_success(error):
             self._check_failures_were_seen()
 
     async def __aenter__(self) -> Producer:
         return self
 
-    async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
         await self.aclose()
-        if kind is None:
+        if _is_success(error):
             self._check_failures_were_seen()
 
     def _check_failures_were_seen(self) -> None:
@@ -730,3 +732,8 @@ class Producer:
         self._init_process_state()
         for batch in batches:
             batch.leave_to_parent()
+
+
+def _is_success(error: BaseException | None) -> bool:
+    """Whether a `with` block has ended normally, or by `sys.exit(0)`."""
+    return error is None or (isinstance(error, SystemExit) and not error.code)

@@ -51,7 +51,7 @@ def test_pattern_without_matches_has_the_kafka_schema(store: jjq.Store) -> None:
         name: kind for name, kind in KAFKA_TYPES.items() if name != "headers"
     }
     reader = batch(store, subscribePattern="flights-.*")
-    assert reader.partitions() == []
+    assert [task.value for task in reader.partitions()] == [()]  # one task without records
     with pytest.raises(InvalidArgument, match=r"metadata.*subscribePattern 'flights-\.\*'"):
         source(store, subscribePattern="flights-.*", metadata="_offset").schema()
 

@@ -118,7 +118,7 @@ def test_pushdown_warns_on_each_use(edges: jjq.Store, caplog: pytest.LogCaptureF
 def test_a_range_that_cannot_hold_a_record_warns(
     edges: jjq.Store, caplog: pytest.LogCaptureFixture, options: dict[str, str], warnings: int
 ) -> None:
-    assert batch(edges, **options).partitions() == []
+    assert [log_slice for task in batch(edges, **options).partitions() for log_slice in task.value] == []
     assert len(caplog.records) == warnings
 
 

@@ -2,8 +2,8 @@
 
 Spark plans a Python source once, and runs the same tasks in every micro-batch. They cannot read the table anew instead,
 because a task is not told whether it belongs to the stream's own plan or to a statement in `foreachBatch`, where a
-DataFrame keeps its first use. So a plan's first task raises an error if an earlier micro-batch has run that plan, and
-its topics have changed. A DataFrame that `foreachBatch` loads for each micro-batch is never affected.
+DataFrame keeps its first use. So in a micro-batch, a plan's first task raises an error if that plan has run before the
+micro-batch, and its topics have changed. A DataFrame that `foreachBatch` loads for each micro-batch is never affected.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read.repeated_scans import micro_batch_of_task
 from pyspark_jjq.stores import TopicView, fetch_views, with_retries
 
-_REMEMBERED_PLANS = 256  # for each query; foreachBatch may create new plans in every micro-batch
+_REMEMBERED_PLANS = 1024  # foreachBatch may create new plans in every micro-batch
 
 
 @dataclass(frozen=True)
@@ -42,12 +42,13 @@ class PlannedState:
         return cls(uuid.uuid4().hex, _digest(views))
 
     def check_in_task(self, options: SourceOptions) -> None:
-        """Raise InvalidArgument if a later micro-batch reuses the plan after its topics have changed."""
-        micro_batch = micro_batch_of_task()
-        if micro_batch is None:
+        """Raise InvalidArgument if a micro-batch reuses an earlier plan after its topics have changed."""
+        if pyspark.TaskContext.get() is None:
             return
-        query_id, batch_id = micro_batch
-        if _first_batch_id(query_id, self.plan_id, batch_id) == batch_id:
+        micro_batch = micro_batch_of_task()
+        use = "batch" if micro_batch is None else " ".join(micro_batch)
+        first_use = _record_first_use(self.plan_id, use)
+        if micro_batch is None or first_use == use:
             return
         if _digest(with_retries(lambda: fetch_views(options.path, options.selection))) != self.digest:
             raise InvalidArgument(
@@ -63,13 +64,13 @@ def _digest(views: Mapping[str, TopicView]) -> str:
     return hashlib.sha256(repr(end_offsets).encode()).hexdigest()
 
 
-def _first_batch_id(query_id: str, plan_id: str, batch_id: str) -> str:
-    """Return the first micro-batch in which this executor has run a plan, and record `batch_id` if there is none.
+def _record_first_use(plan_id: str, use: str) -> str:
+    """Return the name of the first use of a plan in this executor, and record `use` if there is none.
 
     Any of the executor's Python workers may run the task, so the IDs are in a file, which Spark removes with the
     executor's directory. If two tasks replace it at once, the next micro-batch records the lost plan.
     """
-    file = Path(pyspark.SparkFiles.getRootDirectory(), f".jjq-plans-{query_id}")
+    file = Path(pyspark.SparkFiles.getRootDirectory(), ".jjq-plans")
     lines = []
     with contextlib.suppress(FileNotFoundError):
         lines = file.read_text(encoding="ascii").splitlines()
@@ -77,6 +78,6 @@ def _first_batch_id(query_id: str, plan_id: str, batch_id: str) -> str:
         if line.startswith(plan_id):
             return line.removeprefix(f"{plan_id} ")
     new_file = file.with_name(f"{file.name}-{uuid.uuid4().hex}")
-    new_file.write_text("\n".join([*lines[-_REMEMBERED_PLANS:], f"{plan_id} {batch_id}"]), encoding="ascii")
+    new_file.write_text("\n".join([*lines[-_REMEMBERED_PLANS:], f"{plan_id} {use}"]), encoding="ascii")
     os.replace(new_file, file)
-    return batch_id
+    return use

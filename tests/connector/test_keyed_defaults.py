@@ -7,7 +7,6 @@ import pytest
 from pyspark.sql.types import BooleanType, LongType, StructType
 
 import jjq
-from pyspark_jjq.read import repeated_scans
 from tests.readers.model import moment
 from tests.support.adapter_requests import ID, NAME, Adapter, Frame
 from tests.support.readers import adapter_stream, advance, batch, rows, source, stream
@@ -86,7 +85,11 @@ def test_rows_include_those_of_a_base(store):
     assert read_both_ways(store, topic="t") == (["id", "name"], CURRENT)
 
 
-@pytest.mark.parametrize("options", [{"latestByKey": False}, {"startingOffsets": "earliest"}], ids=str)
+@pytest.mark.parametrize(
+    "options",
+    [{"latestByKey": False}, {"startingOffsets": "earliest"}, {"startingOffsets": '{"t":{"0":-2,"1":-2}}'}],
+    ids=str,
+)
 def test_copy_of_the_changes_has_the_rows_that_a_vacuum_moved_to_the_base(store, options):
     topic = create_users(store, partitions=2)
     store.vacuum("t", 0)
@@ -196,14 +199,16 @@ def test_stream_of_the_catalogs_changes_needs_no_option(store):
 
 @pytest.fixture
 def run_in_micro_batch(tmp_path, monkeypatch):
-    """Returns a function that runs a plan's tasks as a micro-batch does without the adapter."""
-    properties = {"sql.streaming.queryId": "query"}
+    """Returns a function that runs a plan's tasks as a micro-batch, or with None a batch query, does."""
+    properties = {}
     context = SimpleNamespace(getLocalProperty=properties.get)
-    monkeypatch.setattr(repeated_scans, "TaskContext", SimpleNamespace(get=lambda: context))
+    monkeypatch.setattr("pyspark.TaskContext.get", lambda: context)
     monkeypatch.setattr("pyspark.SparkFiles.getRootDirectory", lambda: str(tmp_path))
 
     def run(batch_id, reader, tasks):
-        properties["streaming.sql.batchId"] = str(batch_id)
+        properties.clear()
+        if batch_id is not None:
+            properties.update({"sql.streaming.queryId": "query", "streaming.sql.batchId": str(batch_id)})
         return [row["id"] for row in rows(reader, tasks)]
 
     return run
@@ -221,6 +226,19 @@ def test_plan_that_a_later_micro_batch_reuses_is_refused_after_a_change(store, r
     with pytest.raises(jjq.InvalidArgument) as refusal:
         run_in_micro_batch(2, reader, tasks)
     assert refusal.value.details["option"] == "liveRead"
+
+
+@pytest.mark.embedded
+def test_plan_from_before_the_stream_is_refused_in_its_first_micro_batch(store, run_in_micro_batch):
+    topic = store.create_topic("t", schema={"id": int})
+    topic.push({"id": 1})
+    reader = batch(store)
+    tasks = reader.partitions()
+    assert run_in_micro_batch(None, reader, tasks) == [1]
+    topic.push({"id": 2})
+    assert run_in_micro_batch(None, reader, tasks) == [1]
+    with pytest.raises(jjq.InvalidArgument):
+        run_in_micro_batch(0, reader, tasks)
 
 
 @pytest.mark.embedded

@@ -116,6 +116,7 @@ def test_changes_cannot_end_within_the_base(store, orders):
     for end in (before_last_row, dict.fromkeys(range(orders.partitions), 1)):
         with pytest.raises(jjq.DataLoss):
             orders.to_pandas(end=end, latest_by_key=False)
+    assert orders.count(end=before_last_row, latest_by_key=False, on_data_loss="skip") == 0
     assert orders.count(end=moment(), latest_by_key=False) == len(ROWS) + 1
 
 

@@ -128,11 +128,15 @@ def _resolve_ranges(
     base_snapshots = (
         topic._base_snapshots() if (scan.current or scan.with_base) and any(bounds.start for bounds in offsets) else {}
     )
+    selected_bases = [snapshot for p, snapshot in base_snapshots.items() if p in partition_set]
+    if selected_bases and not scan.current and not scan.changes:
+        try:
+            history.check_bases(topic, selected_bases, "earliest", scan.end)
+        except DataLoss as error:
+            log.report_loss(error)
+            base_snapshots = {}  # they have rows from after the end
     table_starts = history.table_start_offsets(offsets, base_snapshots.values())
     log_ends = {bounds.partition: bounds.end for bounds in offsets}
-    selected_bases = [snapshot for p, snapshot in base_snapshots.items() if p in partition_set]
-    if selected_bases and not scan.current and not scan.changes:  # a base has rows from after such an end
-        history.check_bases(topic, selected_bases, "earliest", scan.end)
     if scan.current:
         history.check_replaced(topic, end_positions.values())
         history.check_bases(topic, selected_bases, scan.start, scan.end)

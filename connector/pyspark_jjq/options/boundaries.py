@@ -177,6 +177,13 @@ def _convert_report(text: str, option: str, selection: Selection) -> tuple[str, 
     return kafka_json, report
 
 
+def names_earliest(boundary: Boundary) -> bool:
+    """Return whether a boundary is the earliest offset in any partition."""
+    if isinstance(boundary, OffsetsByTopic):
+        return any(map(_asks_earliest, boundary.topics.values()))
+    return boundary == EARLIEST
+
+
 def _asks_earliest(topic_offsets: Edge | Mapping[int, int]) -> bool:
     return topic_offsets == EARLIEST if isinstance(topic_offsets, Edge) else -2 in topic_offsets.values()
 

@@ -21,7 +21,7 @@ from pyspark.sql.types import StructType
 
 from jjq import InvalidArgument, Topic
 from jjq.integration import DELETED, has_bases
-from pyspark_jjq.options.boundaries import EARLIEST, Instant
+from pyspark_jjq.options.boundaries import EARLIEST, Instant, names_earliest
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read.rows import filter_column_names
 from pyspark_jjq.stores import open_topics
@@ -59,9 +59,9 @@ def check_stream_choice(options: SourceOptions, topic: Topic) -> None:
 
 
 def _needs_base(options: SourceOptions, topics: Sequence[Topic]) -> bool:
-    if options.latest_by_key or options.starting not in (None, EARLIEST) or options.selection.version is not None:
+    if options.latest_by_key or options.selection.version is not None:
         return False
-    return any(has_bases(topic.row.config) for topic in topics)
+    return names_earliest(options.starting or EARLIEST) and any(has_bases(topic.row.config) for topic in topics)
 
 
 def _has_chosen(options: SourceOptions) -> bool:

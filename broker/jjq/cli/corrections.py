@@ -88,6 +88,7 @@ def vacuum(cli: Invocation, topic: str, hours: float, yes: bool) -> None:
     """Erase replaced and deleted rows, and their files.
 
     Current rows and the changes of the period stay. It fails if a consumer needs the old records, and cannot be undone.
+    Dead letters and the targets of pipes and queries are other topics, and keep their copies.
     """
     rows = f"every row of topic {output.printable_text(topic)} that was replaced or deleted"
     if check_number(hours, "--hours", 0, math.inf):
@@ -95,7 +96,7 @@ def vacuum(cli: Invocation, topic: str, hours: float, yes: bool) -> None:
     with interrupt_on_sigterm(), cli.open() as store:
         confirm(yes, f"This erases {rows}, and cannot be undone.")
         store.vacuum(topic, hours)
-    cli.show({"topic": topic, "hours": hours}, f"erased {rows}")
+    cli.show({"topic": topic, "hours": hours}, f"erased {rows}; copies in other topics, such as dead letters, stay")
 
 
 @click.command(cls=Command, examples=["jjq topic overwrite flights flights.csv --null NA --yes"])

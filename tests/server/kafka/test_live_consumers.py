@@ -228,7 +228,7 @@ CHANGES = {
         Code.OFFSET_OUT_OF_RANGE,
         jjq.DataLoss,
     ),
-    "swap": ("store.swap_topic(store.draft_topic('t'))", Code.OFFSET_OUT_OF_RANGE, jjq.TopicDeleted),
+    "swap": ("store.swap_topic(store.draft_topic('t'))", None, jjq.TopicDeleted),
     "rename": ("store.rename_topic('t', 'u')", Code.UNKNOWN_TOPIC_OR_PARTITION, jjq.TopicDeleted),
     "deletion": ("store.delete_topic('t')", Code.UNKNOWN_TOPIC_OR_PARTITION, jjq.TopicDeleted),
 }
@@ -237,7 +237,7 @@ CHANGES = {
 @pytest.mark.usefixtures("_without_notify")
 @pytest.mark.parametrize("kind", ["kafka", "follow"])
 @pytest.mark.parametrize("change", CHANGES)
-def test_a_change_takes_effect_on_records_in_memory(each_broker, own, elsewhere, change, kind, request):
+def test_a_change_takes_effect_on_records_in_memory(each_broker, own, elsewhere, change, kind):
     statement, fetched, error = CHANGES[change]
     topic = create(own)
     consumer = Consumer(each_broker)
@@ -245,7 +245,7 @@ def test_a_change_takes_effect_on_records_in_memory(each_broker, own, elsewhere,
     assert own.context.tail_caches.size
     following = own.engine.follow(topic, {0: (1, 0)}, None, True)
     elsewhere(statement)
-    if (kind, change, request.node.callspec.params["process"]) == ("kafka", "swap", "current"):
+    if (kind, change) == ("kafka", "swap"):
         assert consumer.fetch() == []  # the empty replacement follows the old end, so no offset is out of range
     elif kind == "kafka":
         assert consumer.fetch(LONG_MS) == [fetched]

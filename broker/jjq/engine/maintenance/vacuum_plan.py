@@ -177,8 +177,8 @@ def _in_use_error(name: str, users: list[str], channels_with_letters: Iterable[C
     advice = "let them catch up, move or delete them, or choose a longer period"
     for channel in channels_with_letters:
         advice += (
-            f"; channel {channel.name!r} needs them for its dead letters, so revive and finish those, or discard them "
-            f"with `jjq topic empty {channel.dead_letter}`"
+            f"; channel {channel.name!r} needs them for its dead letters, so revive and finish those, or discard every "
+            f"letter in their topic, including those of other channels, with `jjq topic empty {channel.dead_letter}`"
         )
     return TopicInUse(
         f"topic {name!r} was not vacuumed, because these consumers still need records from before the period: "

@@ -12,6 +12,7 @@ import jjq
 from jjq.engine.change_feed import earlier_records, indexes, steps
 from jjq.engine.snapshots import tail_index
 from tests.readers.model import moment
+from tests.support.old_settings import allowing_keyed_retention
 from tests.support.tables import eager_snapshots, feed_of, pass_history, snapshot_paths  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("eager_snapshots")
@@ -117,7 +118,8 @@ def test_base_gives_inserts_and_has_no_earlier_changes(store):
 
 
 def test_expired_earlier_values_are_a_loss(store):
-    topic = create(store, (1, 10), retention="1 ms")
+    with allowing_keyed_retention():
+        topic = create(store, (1, 10), retention="1 ms")
     moment()
     store.maintain()
     store.alter_topic("t", retention=None)

@@ -15,7 +15,7 @@ from jjq.model import Slice, StagedFile, check_name
 from jjq.server.auth.guard import PERMISSION_FOR
 from jjq.server.flight.actions import FlightCall, action, check_list
 from jjq.server.operations import staging
-from jjq.server.operations.internals import internals, successor_of
+from jjq.server.operations.internals import internals, remove_statement_files, statement_stage, successor_of
 from jjq.server.operations.rights import check_may_resume
 
 MAX_INLINE_BYTES = 8 << 20  # of one stage, whose rows are in the reply that finishes it
@@ -83,9 +83,9 @@ def stage_of(
 ) -> StageHandle:
     """Return a stage, creating it on first use."""
     owner_key: Any = tuple(owner) if isinstance(owner, list) else owner  # validated by the stage
-    inline_bytes = min(inline_bytes, MAX_INLINE_BYTES)
+    inline_bytes = min(check_int(inline_bytes, "inline_bytes"), MAX_INLINE_BYTES)
     return call.require_session().handle(
-        handle, StageHandle, lambda: StageHandle(call.store.backend.stage(0, owner_key, inline_bytes, statement_id))
+        handle, StageHandle, lambda: StageHandle(statement_stage(call.store, owner_key, inline_bytes, statement_id))
     )
 
 
@@ -181,7 +181,7 @@ def discard(call: FlightCall, staged: Sequence[str]) -> None:
 def end_statement(call: FlightCall, statement_id: Any, topic_ids: Any) -> None:
     """Remove the uncommitted files that were staged with this ID. Only the statement's own tasks know it."""
     call.caller.require_somewhere(PERMISSION_FOR["commit"])
-    call.store.backend.end_statement(statement_id, check_list(topic_ids, "topic_ids"))
+    remove_statement_files(call.store, statement_id, check_list(topic_ids, "topic_ids"))
 
 
 def staged_files(call: FlightCall, staged: Sequence[str]) -> list[StagedFile]:

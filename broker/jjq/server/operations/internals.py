@@ -13,6 +13,7 @@ from typing import IO, Any, NamedTuple, Protocol
 import pyarrow as pa
 
 from jjq.access.objects import HeaderPairs
+from jjq.access.stage import Stage
 from jjq.access.topic_state import Timestamp
 from jjq.api.backend import RedactionStep
 from jjq.api.damage import DamageReports, describe_existing
@@ -324,6 +325,16 @@ def physical_schema(topic: Topic, version: int) -> Any:
 def mark_kafka_routed(topic: Topic) -> None:
     """Store that Kafka's producers choose the partitions of the topic's keys."""
     record_kafka_routing(context_of(topic), topic)
+
+
+def statement_stage(store: Store, owner: tuple[str, int] | None, inline_bytes: int, statement_id: str | None) -> Stage:
+    """Create a stage. With a `statement_id`, its uncommitted files are removed when that statement ends."""
+    return store.backend.stage(0, owner, inline_bytes, statement_id)
+
+
+def remove_statement_files(store: Store, statement_id: str, topic_ids: Sequence[str]) -> None:
+    """End a statement, and remove its uncommitted files from these topics."""
+    store.backend.end_statement(statement_id, topic_ids)
 
 
 def stabilize_offsets(store: Store, topics: Iterable[Topic]) -> None:

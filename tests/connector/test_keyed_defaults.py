@@ -203,7 +203,7 @@ def run_in_micro_batch(tmp_path, monkeypatch):
     properties = {}
     context = SimpleNamespace(getLocalProperty=properties.get)
     monkeypatch.setattr("pyspark.TaskContext.get", lambda: context)
-    monkeypatch.setattr("pyspark.SparkFiles.getRootDirectory", lambda: str(tmp_path))
+    monkeypatch.setattr("pyspark.SparkFiles.getRootDirectory", lambda: str(tmp_path / "cleaned"))
 
     def run(batch_id, reader, tasks):
         properties.clear()

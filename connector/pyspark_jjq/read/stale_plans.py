@@ -78,6 +78,8 @@ def _record_first_use(plan_id: str, use: str) -> str:
         if line.startswith(plan_id):
             return line.removeprefix(f"{plan_id} ")
     new_file = file.with_name(f"{file.name}-{uuid.uuid4().hex}")
-    new_file.write_text("\n".join([*lines[-_REMEMBERED_PLANS:], f"{plan_id} {use}"]), encoding="ascii")
-    os.replace(new_file, file)
+    with contextlib.suppress(OSError):  # a read must not fail because temporary files were cleaned, or a disk is full
+        file.parent.mkdir(parents=True, exist_ok=True)
+        new_file.write_text("\n".join([*lines[-_REMEMBERED_PLANS:], f"{plan_id} {use}"]), encoding="ascii")
+        os.replace(new_file, file)
     return use

@@ -397,6 +397,7 @@ def test_value_that_may_be_converted_already_needs_pushed_as():
 def test_binary_content_of_a_base64_field_needs_no_pushed_as(hint):
     content = b"\xffaGVsbG8="  # pydantic would skip the first byte, and decode the rest
     assert record({"x": content}).to(model(hint)).x == content
+    assert record({"x": [content]}).to(model(list[hint])).x == [content]
 
 
 @pytest.mark.parametrize(

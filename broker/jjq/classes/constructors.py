@@ -123,7 +123,7 @@ def _json_fields(kind: Any) -> list[str]:
 
 def _is_decoded_base64(kind: Any, name: str, value: Any) -> bool:
     """Whether a Base64 field has binary content. pydantic accepts that as input too, by skipping invalid bytes."""
-    if not isinstance(value, bytes) or value.isascii() or not hasattr(kind, "__pydantic_validator__"):
+    if not _has_binary_content(value) or not hasattr(kind, "__pydantic_validator__"):
         return False
     pydantic = sys.modules["pydantic"]
     encoders = (pydantic.types.Base64Encoder, pydantic.types.Base64UrlEncoder)
@@ -132,6 +132,14 @@ def _is_decoded_base64(kind: Any, name: str, value: Any) -> bool:
         return getattr(hint, "encoder", None) in encoders or any(map(has_base64, get_args(hint)))
 
     return has_base64(pydantic_fields(kind)[name].rebuild_annotation())
+
+
+def _has_binary_content(value: Any) -> bool:
+    if isinstance(value, dict):
+        return any(map(_has_binary_content, value.values()))
+    if isinstance(value, list | tuple | set):
+        return any(map(_has_binary_content, value))
+    return isinstance(value, bytes) and not value.isascii()
 
 
 def _try_instantiate(

@@ -51,7 +51,7 @@ def check_cells(source: InputSource, block: CsvBlock, name: str) -> None:
         raise source.error(
             block.line_of(pc.indices_nonzero(is_quoted).filter(is_escaped)[0].as_py()),
             f"column {name!r} starts with the ' that an export puts before a formula, which may also be part of the "
-            "value; export with --raw, or to Parquet or JSON",
+            "value; export to Parquet or JSON, or if no value itself starts that way, with --raw",
         )
 
 

@@ -3,7 +3,8 @@
 Spark plans a Python source once, and runs the same tasks in every micro-batch. They cannot read the table anew instead,
 because a task is not told whether it belongs to the stream's own plan or to a statement in `foreachBatch`, where a
 DataFrame keeps its first use. So in a micro-batch, a plan's first task raises an error if that plan has run before the
-micro-batch, and its topics have changed. A DataFrame that `foreachBatch` loads for each micro-batch is never affected.
+micro-batch, and its topics have changed. A DataFrame that `foreachBatch` loads for each micro-batch is not affected,
+unless another thread, which lacks the micro-batch's ID, has used it first.
 """
 
 from __future__ import annotations

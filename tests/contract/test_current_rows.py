@@ -44,7 +44,6 @@ def moment():
     return now
 
 
-@pytest.mark.core
 def test_keyed_topic_gives_its_current_rows(orders, caplog):
     assert rows_of(orders) == ROWS
     assert pa.table(orders).to_pylist() == ROWS

@@ -211,7 +211,7 @@ class Consumers(Clients):
         offsets = dict.fromkeys(range(topic.partitions), offset)
         options = {"skipChangeCommits": True, "failOnDataLoss": False, "startingOffsets": json.dumps({"t": offsets})}
         self.callback(readers.close_stores)
-        at = (stream := readers.stream(self._store, **options)).initialOffset()
+        at = (stream := readers.stream(self._store, failOnNewColumns=False, **options)).initialOffset()
         consumer = functools.cache(lambda: self._assign(offsets))
         cursor = self._http.get(f"/api/topics/t/records?start=0&max={offset}").raise_for_status().json()["next"]
 
@@ -230,7 +230,7 @@ class Consumers(Clients):
 
     def stream(self):
         self.callback(readers.close_stores)
-        reader = readers.stream(self._store, skipChangeCommits=True, startingOffsets="latest")
+        reader = readers.stream(self._store, skipChangeCommits=True, failOnNewColumns=False, startingOffsets="latest")
         at = reader.initialOffset()
 
         def take(note):

@@ -119,3 +119,19 @@ def test_join_without_the_adapter_stops_at_a_changed_table_until_it_is_live(spar
     joined = stream(session, store, topic="orders").join(read(session, store, liveRead=True), "id")
     finish(joined, store, tmp_path / "checkpoint")
     assert stored(store) == [(1, "Ann"), (2, "Bob")]
+
+
+@pytest.mark.skipif(SPARK < (4, 1), reason="Spark 4.0 plans a Python source again in each micro-batch")
+def test_join_without_the_adapter_stops_at_a_table_that_changed_after_its_planning(
+    spark, store, customers, orders, tmp_path
+):
+    session = session_of(spark, False)
+    table = read(session, store)
+    table.rdd.getNumPartitions()
+    customers.push({"id": 2, "name": "Bob"})
+    orders.push({"id": 2})
+    with pytest.raises(StreamingQueryException, match=r"InvalidArgument.*liveRead"):
+        finish(stream(session, store, topic="orders").join(table, "id"), store, tmp_path / "checkpoint")
+    joined = stream(session, store, topic="orders").join(read(session, store, liveRead=True), "id")
+    finish(joined, store, tmp_path / "checkpoint")
+    assert stored(store) == [(1, "Ann"), (2, "Bob")]

@@ -129,11 +129,11 @@ from jjq.scans.planning import (
     check_keys_stay,
     check_parts,
     lookup_parts,
+    omitted_base_rows,
     plan_first_batch,
     refuse_omitted_base,
     retry_for_new_bases,
     stream_starts,
-    warn_of_omitted_base,
 )
 from jjq.scans.reading import PlannedLog, read_latest, read_parts, read_planned_parts
 from jjq.scans.scan import Part, Scan
@@ -303,6 +303,7 @@ __all__ = [
     "matching_values",
     "merge_schemas",
     "offset_ranges_by_time",
+    "omitted_base_rows",
     "one_of_table",
     "parse_instant",
     "parse_where",
@@ -353,7 +354,6 @@ __all__ = [
     "versions_after",
     "visible_name",
     "warn_of_inexact_feed",
-    "warn_of_omitted_base",
     "warn_of_ordinary_marker",
     "warn_of_unknown_read",
     "with_closed_end",

@@ -18,6 +18,6 @@ def test_command_that_delete_rows_names_erases_the_rows(cli):
     cli.error("topic", "vacuum", "t", "--yes", code=2)
     assert logged_ids() == [1, 2, 1]
     cli.run(*shlex.split(command), "--yes")
-    assert logged_ids() == []
+    assert logged_ids() == [2]
     with cli.open() as store:
         assert store.topic("t").table()["id"].to_pylist() == [2]

@@ -52,7 +52,7 @@ def test_a_table_with_a_history_is_whole_and_has_the_size_of_its_rows(adapter, s
     topic.push({"id": 0, "name": "new"})
     assert adapter.ask("size", table=table, columns=["id"])["bytes"] == 11 * 16
     assert adapter.scan(table) == [*((n % 10, str(n)) for n in range(991, 1000)), (0, "new")]
-    assert adapter.ask("count", table=changes, moment={})["count"] == len(adapter.scan(changes)) == 1
+    assert len(adapter.scan(changes)) == 11  # the rows of the base, and one change
     one = [call("IS_NOT_NULL", "id"), call("=", "id", ONE)]
     assert adapter.scan(table, filters=one) == [(1, "991")]
     [task] = adapter.call("scan", table=table, moment={}, filters=one)[1].partitions()

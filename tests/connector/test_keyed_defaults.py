@@ -98,6 +98,17 @@ def test_copy_of_the_changes_has_the_rows_that_a_vacuum_moved_to_the_base(store,
     assert changes == (["id", "name", "_deleted"], [*CURRENT, (3, None)])
 
 
+def test_read_of_the_changes_cannot_start_at_a_time_within_the_base(store):
+    topic = store.create_topic("t", schema={"id": int}, key="id")
+    topic.push_many([{"id": 1}, {"id": 1}])
+    store.vacuum("t", hours=0)
+    topic.push({"id": 2})
+    with pytest.raises(jjq.DataLoss):
+        batch(store, startingTimestamp="2020-01-01T00:00:00Z").partitions()
+    reader = batch(store, startingTimestamp="2020-01-01T00:00:00Z", failOnDataLoss=False)
+    assert [row["id"] for row in rows(reader, reader.partitions())] == [2]
+
+
 @pytest.mark.embedded
 def test_stream_behind_a_vacuum_gets_every_row_with_a_new_checkpoint(store):
     create_users(store)
@@ -198,12 +209,12 @@ def test_stream_of_the_catalogs_changes_needs_no_option(store):
 
 
 @pytest.fixture
-def run_in_micro_batch(tmp_path, monkeypatch):
+def run_in_micro_batch(monkeypatch):
     """Returns a function that runs a plan's tasks as a micro-batch, or with None a batch query, does."""
     properties = {}
+    monkeypatch.setattr("pyspark_jjq.read.stale_plans.SPARK", (4, 1))
     context = SimpleNamespace(getLocalProperty=properties.get)
     monkeypatch.setattr("pyspark.TaskContext.get", lambda: context)
-    monkeypatch.setattr("pyspark.SparkFiles.getRootDirectory", lambda: str(tmp_path / "cleaned"))
 
     def run(batch_id, reader, tasks):
         properties.clear()
@@ -229,36 +240,32 @@ def test_plan_that_a_later_micro_batch_reuses_is_refused_after_a_change(store, r
 
 
 @pytest.mark.embedded
-def test_plan_from_before_the_stream_is_refused_in_its_first_micro_batch(store, run_in_micro_batch):
+@pytest.mark.parametrize("has_run", [False, True])
+def test_plan_from_before_the_stream_is_refused_in_its_first_micro_batch(store, run_in_micro_batch, has_run):
     topic = store.create_topic("t", schema={"id": int})
     topic.push({"id": 1})
     reader = batch(store)
     tasks = reader.partitions()
-    assert run_in_micro_batch(None, reader, tasks) == [1]
     topic.push({"id": 2})
-    assert run_in_micro_batch(None, reader, tasks) == [1]
+    if has_run:
+        assert run_in_micro_batch(None, reader, tasks) == [1]
     with pytest.raises(jjq.InvalidArgument):
         run_in_micro_batch(0, reader, tasks)
 
 
 @pytest.mark.embedded
 @pytest.mark.parametrize(
-    ("options", "later_batch_id", "expected"),
-    [
-        ({}, 0, [1]),  # foreachBatch has loaded the DataFrame
-        ({"liveRead": False}, 1, [1]),
-        ({"liveRead": True}, 1, [1, 2]),
-        ({"endingOffsets": '{"t":{"0":1}}'}, 1, [1]),
-    ],
+    ("options", "expected"),
+    [({"liveRead": False}, [1]), ({"liveRead": True}, [1, 2]), ({"endingOffsets": '{"t":{"0":1}}'}, [1])],
 )
-def test_change_does_not_stop_other_plans(store, run_in_micro_batch, options, later_batch_id, expected):
+def test_change_does_not_stop_other_plans(store, run_in_micro_batch, options, expected):
     topic = store.create_topic("t", schema={"id": int})
     topic.push({"id": 1})
     reader = batch(store, **options)
     tasks = reader.partitions()
     run_in_micro_batch(0, reader, tasks)
     topic.push({"id": 2})
-    assert run_in_micro_batch(later_batch_id, reader, tasks) == expected
+    assert run_in_micro_batch(1, reader, tasks) == expected
 
 
 @pytest.mark.embedded

@@ -140,8 +140,8 @@ def test_a_stream_from_the_beginning_gets_the_base_first_whatever_its_limit(stor
     batches = drain(reader, reader.initialOffset())[1]
     assert batches[0] == sorted(batches[0], key=position)  # in each partition, the base comes first
     assert [row for row in batches[0] if row in base] == base
-    changes = [row for each in batches for row in each if row not in base]
-    assert sorted(changes, key=position) == topic.read(metadata=METADATA).read_all().to_pylist()
+    rows = [row for each in batches for row in each]
+    assert sorted(rows, key=position) == topic.read(metadata=METADATA).read_all().to_pylist()
 
 
 def test_a_stream_that_would_miss_a_delete_stops(store):

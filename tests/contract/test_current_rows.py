@@ -105,7 +105,15 @@ def test_rows_of_a_base_are_included(store, orders):
     pass_history(store, "orders")
     assert rows_of(orders) == ROWS
     assert orders.to_pandas(latest_by_key=False)["cents"].tolist() == [row["cents"] for row in ROWS]
-    assert orders.count("earliest") == 0
+    assert orders.count("earliest") == len(ROWS)
+    assert orders.count(orders.resolve("earliest")) == 0
+
+
+def test_overwrite_from_a_read_keeps_the_rows_of_a_base(store, orders):
+    store.vacuum("orders", hours=0)
+    point = jjq.ReadPoint.of(orders)
+    store.overwrite_topic("orders", orders.read(), read_at=point)
+    assert rows_of(store.topic("orders")) == ROWS
 
 
 def test_changes_cannot_end_within_the_base(store, orders):

@@ -163,21 +163,23 @@ def test_polars_filters_give_the_same_rows_and_simple_ones_skip_files(files, off
     assert files.scan_polars(where="ok OR id = 3 -- note").filter(number > 0).collect()["id"].to_list() == [3]
 
 
-def test_a_read_of_the_records_warns_if_it_leaves_out_a_base(store, caplog):
+def test_a_read_of_the_records_begins_with_the_base_and_cannot_start_within_it(store):
     (topic := keyed(store, history="1 day")).push({"id": 1})
     pass_history(store)
-    for start, warnings in (("earliest", 1), ("-1 hour", 1), (1, 0), ("latest", 0)):
-        caplog.clear()
-        assert ids(topic, None, start=start) == []
-        assert [each.name for each in caplog.records] == ["jjq.topic"] * warnings
+    for where in (None, "id > 0"):
+        assert ids(topic, where, start="earliest") == [1]
+        assert ids(topic, where, start=1) == []
+        assert ids(topic, where, start="latest") == []
+        with pytest.raises(jjq.DataLoss):
+            ids(topic, where, start="-1 hour")
+        assert ids(topic, where, start="-1 hour", on_data_loss="skip") == []
 
 
-def test_a_handle_from_before_the_history_warns_of_the_base(store, caplog):
+def test_a_handle_from_before_the_history_reads_the_base(store):
     (topic := store.create_topic("t")).push(b"v", key=b"k")
     store.alter_topic("t", cleanup_policy="compact", history="1 day")
     pass_history(store)
-    assert topic.read().read_all().num_rows == 0
-    assert [each.name for each in caplog.records] == ["jjq.topic"]
+    assert topic.read().read_all()["value"].to_pylist() == [b"v"]
 
 
 def test_a_column_in_double_quotes_is_refused(store):

@@ -99,11 +99,11 @@ def live(found):
     return [each for each in found if each[1] is not None]
 
 
-@reader("python_log", Model.records, filters=True)
+@reader("python_log", Model.base_and_records, filters=True)
 @reader("python_table", Model.table, TABLES, latest_by_key=True, filters=True)
 @reader("python_past", Model.past_table, TABLES, latest_by_key=True, past=True, filters=True)
 @reader("python_skip", Model.remaining_table, TABLES, latest_by_key=True, on_data_loss="skip")
-@reader("flight_log", Model.records, remote=True, filters=True)
+@reader("flight_log", Model.base_and_records, remote=True, filters=True)
 @reader("flight_table", Model.table, TABLES, remote=True, latest_by_key=True, filters=True)
 @reader("flight_past", Model.past_table, TABLES, remote=True, latest_by_key=True, past=True)
 @reader("flight_skip", Model.remaining_table, TABLES, remote=True, latest_by_key=True, on_data_loss="skip")
@@ -114,8 +114,8 @@ def library(read, remote=False, past=False, **options):
         return pairs(batches.read_all())
 
 
-@reader("python_head", Model.records, start="earliest")
-@reader("flight_head", Model.records, remote=True, start="earliest")
+@reader("python_head", Model.base_and_records, start="earliest")
+@reader("flight_head", Model.base_and_records, remote=True, start="earliest")
 @reader("python_changes", Model.base_and_records, latest_by_key=False)
 def counted_head(read, remote=False, **options):
     topic = (read.flight if remote else read.store).topic("t")
@@ -139,7 +139,7 @@ def default_rows(read, remote=False, **options):
     return pairs(rows)
 
 
-@reader("python_where_log", Model.records)
+@reader("python_where_log", Model.base_and_records)
 @reader("python_where_past", Model.past_table, TABLES, latest_by_key=True, past=True)
 @reader("flight_where", Model.table, TABLES, remote=True, latest_by_key=True)
 def filtered(read, **options):
@@ -211,10 +211,10 @@ def run_export(read, *flags):
     return pairs(pq.read_table(file)), errors.getvalue()
 
 
-@reader("export_log", Model.records)
+@reader("export_log", Model.base_and_records)
 def export_log(read):
     found, warning = run_export(read, "--start", "earliest")
-    assert len(warning.splitlines()) == bool(read.model.in_base), "an export warns if it leaves out a base"
+    assert not warning
     return found
 
 
@@ -353,7 +353,7 @@ def catalog_request(read, operation, **arguments):
 
 @reader("catalog_table", Model.table, (*KEYED, "plain"))
 @reader("catalog_past", Model.past_table, (*KEYED, "plain"), past=True)
-@reader("catalog_changes", Model.records, KEYED, namespace=["changes"])
+@reader("catalog_changes", Model.base_and_records, KEYED, namespace=["changes"])
 @reader("catalog_compacted", Model.base_and_records, ("compacted",))
 @reader("catalog_feed", Model.feed, readChangeFeed="true")
 def catalog(read, namespace=(), past=False, **options):

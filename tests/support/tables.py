@@ -92,3 +92,8 @@ def feed_of(records, sequence_by=None):
         if not new["_deleted"]:
             feed.append(new | {"_change_type": "update_postimage" if had_row else "insert"})
     return [{name: value for name, value in row.items() if name != "_deleted"} for row in feed]
+
+
+def read_log(topic, **options):
+    """Reads the records that remain in a topic's log, without the rows of its base."""
+    return topic.read(topic.resolve("earliest"), **options).read_all()

@@ -66,7 +66,7 @@ from jjq.scans.backdated import OffsetInterval, offset_ranges_by_time, plan_offs
 from jjq.scans.change_feed import open_feed
 from jjq.scans.listing import list_versions, warn_of_newer_records
 from jjq.scans.lookups import ordered_rows
-from jjq.scans.planning import omitted_base_rows, plan, warn_of_omitted_base
+from jjq.scans.planning import omitted_base_rows, plan
 from jjq.scans.reading import open_scan, resolve_and_check
 from jjq.scans.scan import Scan, check_selection
 from jjq.scans.shared_lookups import Lookup
@@ -355,7 +355,7 @@ class Topic(HidesInternals, TableSource, PushTarget):
     def _records_to_copy(self) -> pa.Table:
         """What a push of this topic to another writes. Its Arrow stream would leave out a keyed topic's deletes."""
         self.refresh()
-        return self._read_for_copy().read_all()
+        return self.read().read_all()
 
     @property
     def reader(self) -> TopicReader:
@@ -426,8 +426,8 @@ class Topic(HidesInternals, TableSource, PushTarget):
         A keyed topic's rows always have the column `_deleted`. With `latest_by_key`, the result is instead the table as
         of `end`: the last record of each key, unless that is a delete. With producer timestamps, a time as `end` selects
         all records from before it, in whatever order they arrived. The read raises DataLoss if earlier records have
-        expired, and KeyMoved if an undeclared key is in several partitions. Without `latest_by_key`, it logs a warning if
-        it leaves out rows that are older than the topic's `history`.
+        expired, and KeyMoved if an undeclared key is in several partitions. Without `latest_by_key`, a read from
+        `earliest` begins with the rows of the base that a `history` or a vacuum has left. A time within that base raises DataLoss.
 
         `where` is a SQL predicate on columns and metadata, such as `"country = 'NO' AND total > 100"`. Files and batches
         that cannot match are not read. With `latest_by_key`, it selects among the current rows. `params` is a list of
@@ -461,7 +461,8 @@ class Topic(HidesInternals, TableSource, PushTarget):
         skip = skips_loss(options.get("on_data_loss", "error"))
         given_version = options.get("version")
         version = None if given_version is None else check_version(given_version)
-        return Scan(self, start, end, columns, metadata, partitions, where, current=current, skip=skip, version=version)
+        scan = Scan(self, start, end, columns, metadata, partitions, where, current=current, skip=skip, version=version)
+        return replace(scan, with_base=not current and version is None)
 
     def _run_scan(self, scan: Scan, run: Callable[[Scan], Result]) -> Result:
         """Checks a scan's range and calls `run`. Repeats both if the handle switches to a corrected topic."""
@@ -476,33 +477,22 @@ class Topic(HidesInternals, TableSource, PushTarget):
         is_whole = has_named_range and (scan.start, scan.end) == ("earliest", "latest")
         return self._on_one_topic(check_and_run, may_switch=is_whole, switch_if_stable=True)
 
-    def _read_for_copy(self, end: ReadPosition = "latest", **options: Unpack[ReadOptions]) -> pa.RecordBatchReader:
-        """Reads the rows of the base, and then the log. A copy needs both the old rows and the later deletes."""
-        scan = replace(self._create_scan("earliest", end, options), with_base=True)
-        return self._run_scan(scan, self._read)
-
     def _read(self, scan: Scan) -> pa.RecordBatchReader:
-        """Opens a scan's rows. Warns if they leave out the rows of a base."""
         if _is_unfiltered(scan):
             start_offsets, rows = self._read_unfiltered(scan)
-            if self._check_base(scan, start_offsets):
+            if self._needs_only_log(scan, start_offsets):
                 return rows
             rows.close()
-        parts, rows = open_scan(scan)
-        if not scan.current and not scan.with_base and scan.version is None:
-            self._check_base(scan, {part.rows.partition: part.rows.start for part in parts})
+        _, rows = open_scan(scan)
         return rows
 
-    def _check_base(self, scan: Scan, start_offsets: Mapping[int, int]) -> bool:
-        """Returns whether the log from `start_offsets` is all that a scan asks for. Warns of a base that it omits."""
+    def _needs_only_log(self, scan: Scan, start_offsets: Mapping[int, int]) -> bool:
+        """Returns whether the log from `start_offsets` is all that a scan asks for, so that it needs no base."""
         partitions = scan.partitions or range(self.partitions)
         # A partition that is read from offset 0 has no base.
         if all(start_offsets.get(partition) == 0 for partition in partitions):
             return True
-        if scan.with_base:
-            return not omitted_base_rows(self.pinned(), scan.start, scan.partitions)
-        warn_of_omitted_base(self.pinned(), scan.start, scan.partitions)
-        return True
+        return not omitted_base_rows(self.pinned(), scan.start, scan.partitions)
 
     def _read_unfiltered(self, scan: Scan) -> tuple[dict[int, int], pa.RecordBatchReader]:
         """Opens all records in a scan's range. Returns each partition's first offset, and the rows."""
@@ -591,7 +581,7 @@ class Topic(HidesInternals, TableSource, PushTarget):
             where=where,
             params=params,
         )
-        scan = replace(self._create_scan(start, end, options), with_base=True, changes=True)
+        scan = replace(self._create_scan(start, end, options), changes=True)
         self._check_offsets(start, end, partitions=scan.partitions)
         return self._with_all_partitions(lambda: open_feed(scan, starting_version, ending_version))
 
@@ -705,8 +695,8 @@ class Topic(HidesInternals, TableSource, PushTarget):
         """The number of rows. It takes the arguments of `read`, but a keyed topic gives its current rows by default.
 
         A keyed topic gives its log if there is a `start`, if the options name `_deleted` or `_offset`, or with
-        `latest_by_key=False`. Without a `start`, a log begins with the rows of its base. A plain count of a log comes
-        from the offsets. Any other reads only the columns that select the rows.
+        `latest_by_key=False`. A plain count of a log comes from the offsets. Any other reads only the columns that select
+        the rows.
         """
         check_keywords("count", options, _READ_KEYWORDS)
         return self._run_on_rows(start, end, options, self._count)
@@ -717,8 +707,7 @@ class Topic(HidesInternals, TableSource, PushTarget):
         """Calls `run` with a scan of the rows that `count` describes."""
         scan = self._create_scan("earliest" if start is None else start, end, options)
         if _has_chosen_rows(scan, start, options):
-            with_base = start is None and not scan.current and scan.version is None
-            return self._run_scan(replace(scan, with_base=with_base), run)
+            return self._run_scan(scan, run)
         return self._run_scan(scan, lambda scan: run(default_rows.as_table(scan)))
 
     def _count(self, scan: Scan) -> int:
@@ -756,7 +745,7 @@ class Topic(HidesInternals, TableSource, PushTarget):
         if scan.skip or not _is_unfiltered(scan):
             return None
         read_plan = self._plan_read(scan.start, scan.end, scan.columns, scan.metadata, scan.partitions, "error")
-        return read_plan if self._check_base(scan, read_plan.start_offsets) else None
+        return read_plan if self._needs_only_log(scan, read_plan.start_offsets) else None
 
     def to_pandas(
         self, start: ReadPosition | None = None, end: ReadPosition = "latest", **options: Unpack[ReadOptions]

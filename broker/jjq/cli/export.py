@@ -149,7 +149,7 @@ def _open_rows(topic: jjq.Topic, changes: bool, start: Any, **selection: Any) ->
             f"topic {topic.name!r} has a key; add --latest-by-key for its current rows, or --changes for its records, "
             "which include replaced rows and deletes"
         )
-    return topic._read_for_copy(**selection)
+    return topic.read(**selection)
 
 
 def _expected_rows(topic: jjq.Topic, partitions: list[int] | None, selection: dict[str, Any]) -> int | None:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import functools
 import heapq
+import logging
 import sys
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -20,6 +21,7 @@ from jjq.access.data_loss import (
     read_skipping_loss,
     resolve_skipping_loss,
 )
+from jjq.base.checks import counted
 from jjq.base.suggestions import command_line
 from jjq.cli import arguments, output
 from jjq.cli.file_options import notifier, warnings_to
@@ -30,11 +32,13 @@ from jjq.cli.usage import UsageError
 from jjq.columns.records import METADATA, to_records
 from jjq.model import LogPosition, Record
 from jjq.scans.backdated import OffsetInterval, offset_ranges_by_time
-from jjq.scans.planning import warn_of_omitted_base
+from jjq.scans.planning import omitted_base_rows
 from jjq.start import check_order
 
 _DEFAULT_COUNT = 10
 _CHUNK_RECORDS = 1000
+
+_log = logging.getLogger("jjq.topic")
 
 
 @click.command(
@@ -128,9 +132,9 @@ def _read_chunks(query: _TailQuery, store: jjq.Store, topic: jjq.Topic) -> Itera
     earliest_offsets = resolve("earliest")
     requested_offsets = resolve(query.start) if query.start is not None else None
     if requested_offsets is not None:
-        warn_of_omitted_base(topic, query.start, partitions)
+        _report_omitted_base(topic, query.start, partitions)
     elif sum(end_offsets[partition] - earliest_offsets[partition] for partition in partitions) < count:
-        warn_of_omitted_base(topic, "earliest", partitions)
+        _report_omitted_base(topic, "earliest", partitions)
     start_offsets = earliest_offsets if requested_offsets is None else requested_offsets
     ranges = {
         partition: OffsetInterval(start_offsets[partition], max(start_offsets[partition], end_offsets[partition]))
@@ -156,6 +160,16 @@ def _read_chunks(query: _TailQuery, store: jjq.Store, topic: jjq.Topic) -> Itera
         positions = {partition: LogPosition(end_offsets[partition], lineages[partition]) for partition in partitions}
         for new_records in store.follow(topic, positions, query.columns, new_partitions=query.partition is None):
             yield _filter_new_records(query, store, new_records)
+
+
+def _report_omitted_base(topic: jjq.Topic, start: Any, partitions: Sequence[int]) -> None:
+    if rows := omitted_base_rows(topic, start, partitions):
+        _log.warning(
+            "this is the log of topic %r without its base, %s from before its history; %s has all current rows",
+            topic.name,
+            counted(rows, "row"),
+            command_line("export --latest-by-key", topic.name),
+        )
 
 
 def _read_ranges(

@@ -38,10 +38,10 @@ def as_table(scan: Scan) -> Scan:
 
     An earlier version or time may be in a replaced topic. Then that topic's key decides.
     """
-    table_scan = replace(scan, current=True)
+    table_scan = replace(scan, current=True, with_base=False)
     if scan.version is None:
         if not scan.topic.key:
-            return replace(scan, with_base=True)
+            return scan
         if scan.end == "latest":
             return table_scan
     if past.resolve_scan(table_scan).topic.key:

@@ -131,10 +131,10 @@ def _resolve_ranges(
     selected_bases = [snapshot for p, snapshot in base_snapshots.items() if p in partition_set]
     if selected_bases and not scan.current and not scan.changes:
         try:
-            history.check_bases(topic, selected_bases, "earliest", scan.end)
+            history.check_bases(topic, selected_bases, scan.start, scan.end)
         except DataLoss as error:
             log.report_loss(error)
-            base_snapshots = {}  # they have rows from after the end
+            base_snapshots = {}  # they have rows from outside the range
     table_starts = history.table_start_offsets(offsets, base_snapshots.values())
     log_ends = {bounds.partition: bounds.end for bounds in offsets}
     if scan.current:
@@ -290,16 +290,6 @@ def omitted_base_rows(topic: TableSource, start: Any, partitions: Iterable[int] 
         if position is Edge.EARLIEST or (isinstance(position, At) and position.us <= bases[partition].max_ts):
             rows += bases[partition].rows
     return rows
-
-
-def warn_of_omitted_base(topic: TableSource, start: Any, partitions: Iterable[int] | None) -> None:
-    if rows := omitted_base_rows(topic, start, partitions):
-        _log.warning(
-            "this read of topic %r leaves out its base, %s from before its history; to get all current rows, read by "
-            "key (latest_by_key=True, jjq export --latest-by-key, or latestByKey in Spark)",
-            topic.name,
-            counted(rows, "row"),
-        )
 
 
 def refuse_omitted_base(topic: TableSource, start: Any, partitions: Iterable[int] | None) -> None:

@@ -57,13 +57,9 @@ def current_offsets(table: CatalogTable, topic: Topic) -> Sequence[PartitionOffs
 
 def is_counted(table: CatalogTable, topic: Topic) -> bool:
     """Return whether a table has one row for each offset in its range."""
-    return not (table.latest or table.feed or _is_compacted(topic)) and (
+    return not (table.latest or table.feed or has_bases(topic.row.config)) and (
         table.as_of_us is None or topic.config.timestamps == "broker"
     )
-
-
-def _is_compacted(topic: Topic) -> bool:
-    return not topic.key and has_bases(topic.row.config)
 
 
 class _FilteredTask(SlicePartition):
@@ -216,7 +212,7 @@ class TableReader(QueryReader):
         rows = RowFormat.of([topic], schema, options, is_pruned=True)
         where = all_of([rows.where or ALWAYS, time_filter, translate(filters, {field.name: field for field in schema})])
         rows = replace(rows, where=None if where == ALWAYS else where)
-        with_base = _is_compacted(topic)
+        with_base = has_bases(topic.row.config) and not table.latest
         super().__init__(options, rows, [table.id], [topic], with_base=with_base)
 
     def look_up(self, record_keys: list[bytes]) -> Iterator[pa.RecordBatch] | None:

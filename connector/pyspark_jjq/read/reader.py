@@ -28,9 +28,9 @@ from jjq.integration import (
     Predicate,
     Scan,
     intersect,
+    omitted_base_rows,
     plan_pieces,
     refuse_omitted_base,
-    warn_of_omitted_base,
 )
 from pyspark_jjq.errors import message_first
 from pyspark_jjq.options.boundaries import EARLIEST, LATEST
@@ -364,7 +364,7 @@ class BatchReader(DataSourceReader):
                     if options.latest_by_key or self._with_base:
                         table_scans += self._scan(view, partitions, policy)
                     else:
-                        self._check_base(view, partitions)
+                        self._check_base(view, partitions, policy)
                         slices_by_partition = self._slices_in_range(view, start, end, policy)
                         logs = [slices_by_partition[p] for p in partitions if slices_by_partition.get(p)]
                         self._unpruned_ranges += [
@@ -381,12 +381,16 @@ class BatchReader(DataSourceReader):
             open_topics(options.path, options.selection)
         return slices, table_scans
 
-    def _check_base(self, view: TopicView, partitions: Sequence[int]) -> None:
-        """Warn if the read omits the rows of a base, or raise if it is the read of a version."""
-        if any(bounds.start for bounds in view.offsets.values()):
-            start = scans.to_read_position(self.options, self.options.starting or EARLIEST, view)
-            report = warn_of_omitted_base if self.options.selection.version is None else refuse_omitted_base
-            report(pinned_topic(self.options.path, view.id), start, partitions)
+    def _check_base(self, view: TopicView, partitions: Sequence[int], policy: ranges.LossPolicy) -> None:
+        """Report a loss if the read asks for rows that are now in a base."""
+        if not any(bounds.start for bounds in view.offsets.values()):
+            return
+        start = scans.to_read_position(self.options, self.options.starting or EARLIEST, view)
+        topic = pinned_topic(self.options.path, view.id)
+        if self.options.selection.version is not None:
+            refuse_omitted_base(topic, start, partitions)
+        elif omitted_base_rows(topic, start, partitions):
+            policy.report_loss(f"the history of topic {view.name!r} does not reach back to the start", topic=view.name)
 
     def _scan(self, view: TopicView, partitions: Sequence[int], policy: ranges.LossPolicy) -> list[Divided]:
         """Plan the partitions with the library's scan, for latestByKey, change feeds and bases."""

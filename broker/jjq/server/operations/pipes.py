@@ -143,7 +143,9 @@ def preview(topic: Topic, rescue: bool) -> dict[str, Any]:
     }
     values: list[bytes] = []
     size = 0
-    for batch in topic.read(end=end_offsets, partitions=list(end_offsets), columns=["value"]) if end_offsets else ():
+    start_offsets = {bounds.partition: bounds.start for bounds in partitions}
+    batches = topic.read(start_offsets, end_offsets, ["value"], partitions=list(end_offsets)) if partitions else ()
+    for batch in batches:
         batch_values = batch.column(0).drop_null().to_pylist()
         values += [value for value in batch_values if (size := size + len(value)) <= _PREVIEW_BYTES]
         if size > _PREVIEW_BYTES:

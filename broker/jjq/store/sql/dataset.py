@@ -15,10 +15,10 @@ from pyarrow import dataset
 from jjq.access.read_point import ReadPoint
 from jjq.api.topic import Topic
 from jjq.columns.schema import METADATA_TYPES
+from jjq.config import has_bases
 from jjq.errors import InvalidArgument, SchemaMismatch, TopicDeleted
 from jjq.filters.from_arrow import analyse
 from jjq.format.projection import output_schema
-from jjq.scans.planning import warn_of_omitted_base
 from jjq.scans.scan import Scan
 
 _BATCH_ROWS = 1 << 18
@@ -34,7 +34,7 @@ class TopicDataset(dataset.Dataset):  # type: ignore[misc]
         self._latest_by_key = current
         # This handle never switches to a corrected topic, which would have other rows before the point's end offsets.
         self._named_handle = topic._fixed_handle()
-        self._offsets_give_row_count = not current and on_data_loss == "error"
+        self._offsets_give_row_count = not current and on_data_loss == "error" and not has_bases(topic.row.config)
         self._read = functools.partial(
             self._read_even_if_replaced,
             end=point.ends,
@@ -128,7 +128,6 @@ class TopicDataset(dataset.Dataset):  # type: ignore[misc]
     def _partition_numbers(self) -> Iterator[pa.RecordBatch]:
         """Yields the column `_partition` without reading any file. Planning still reports lost records."""
         end_offsets = self._point.ends
-        warn_of_omitted_base(self._topic, "earliest", list(end_offsets))
         _, _, slices, _ = self._topic._plan_read(
             "earliest", end_offsets, [], ["_partition"], list(end_offsets), "error"
         )

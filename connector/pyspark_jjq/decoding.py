@@ -18,7 +18,10 @@ if TYPE_CHECKING:
     from pyspark.sql import DataFrame, SparkSession
     from pyspark.sql.types import StructType
 
-    from jjq.integration import Decoding, DecodingOptions, FieldHistory, TableRules
+    from jjq.api.settings import DecodingOptions
+    from jjq.decoding.names import TableRules
+    from jjq.decoding.protobuf_history import FieldHistory
+    from jjq.pipe_settings import Decoding
 
 log = logging.getLogger("jjq.spark")
 
@@ -27,7 +30,7 @@ _RETRY_S = 30.0  # for which a request to a busy or restarting registry is repea
 
 
 def _new_history() -> FieldHistory:
-    from jjq.integration import FieldHistory
+    from jjq.decoding.protobuf_history import FieldHistory
 
     return FieldHistory()
 
@@ -48,11 +51,11 @@ class _Call:
 @functools.lru_cache(16)
 def _cached_decoder(call: _Call, *, infers: bool) -> Any:
     """Return the decoder of a `decode` call. Unless `infers`, the decoder adds no columns."""
-    from jjq.integration import decoder
+    from jjq.decoding.decoder import Decoder
 
     settings = call.decoding if infers else dataclasses.replace(call.decoding, max_columns=0)
     rescue = call.on_error == "rescue"
-    reader = decoder(
+    reader = Decoder(
         settings, rescue=rescue, ignore_new=call.has_schema and not rescue, subject=call.subject, retry_s=_RETRY_S
     )
     reader.field_names = call.field_names
@@ -87,15 +90,11 @@ def decode(
     from pyspark.sql import functions, types
 
     from jjq import InvalidArgument, SchemaMismatch
-    from jjq.integration import (
-        RESCUED,
-        Decoding,
-        TableRules,
-        check_schema,
-        declare_key,
-        with_compiled_proto,
-        with_proto_content,
-    )
+    from jjq.columns.declared_key import declare_key
+    from jjq.columns.schema import check_schema
+    from jjq.decoding.names import RESCUED, TableRules
+    from jjq.decoding.protobuf_settings import with_compiled_proto, with_proto_content
+    from jjq.pipe_settings import Decoding
     from pyspark_jjq.schemas import spark_field, topic_schema
 
     decoding = Decoding.of(with_proto_content(dict(settings)) | {"format": format, "registry": registry})
@@ -269,7 +268,8 @@ def _decode_batches(
     import pyarrow as pa
 
     from jjq import SchemaMismatch
-    from jjq.integration import DELETED, compute
+    from jjq.columns import compute
+    from jjq.columns.declared_key import DELETED
 
     reader = _cached_decoder(call, infers=False)
     key = rules.key

@@ -54,7 +54,7 @@ class BatchFunction:
     def __call__(self, frame: DataFrame, batch_id: int, *, number: int | None = None) -> None:
         """Write a frame. `number` is the write's place among those to its topic, from 1. The default is the next one."""
         from jjq import InvalidArgument
-        from jjq.integration import RunId, run_with_call
+        from jjq.history.run_ids import RunId, run_with_call
         from pyspark_jjq.write.call_site import name_of_call
         from pyspark_jjq.write.checkpoints import LoggedBatch, read_in_session
         from pyspark_jjq.write.identity import RUN_OPTION, SOURCE_OPTION, numbered_writer

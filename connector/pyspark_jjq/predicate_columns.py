@@ -8,7 +8,8 @@ from typing import cast
 import pyarrow as pa
 from pyspark.sql.types import StringType, StructField, StructType
 
-from jjq.integration import Column, filter_columns
+from jjq.filters import columns as filter_columns
+from jjq.filters.predicates import Column
 from pyspark_jjq import versions
 
 Fields = Mapping[str, StructField]

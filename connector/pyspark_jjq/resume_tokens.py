@@ -14,7 +14,8 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from jjq import InvalidArgument
-from jjq.integration import short_repr, topics_in
+from jjq.base.checks import short_repr
+from jjq.history.queries import topics_in
 
 RESUME = "resume"
 JOB = "job"

@@ -17,7 +17,7 @@ from pyspark.sql.pandas.types import from_arrow_type
 from pyspark.sql.types import ArrayType, DataType, MapType, StringType, StructField, StructType, UserDefinedType
 
 from jjq import SchemaMismatch
-from jjq.integration import SPARK_DETAILS
+from jjq.columns.declared_key import SPARK_DETAILS
 from pyspark_jjq import versions
 
 log = logging.getLogger("jjq.spark")

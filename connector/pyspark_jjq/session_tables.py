@@ -19,7 +19,7 @@ from typing import Any
 from pyspark.sql.types import DataType, StructField, StructType
 
 from jjq import InvalidArgument
-from jjq.integration import without_password
+from jjq.base.urls import without_password
 from pyspark_jjq import versions
 from pyspark_jjq.options.parse import COLUMN_OPTIONS, SINK_OPTIONS, SOURCE_OPTIONS, to_local_path
 from pyspark_jjq.options.selection import OPTIONS as SELECTION_OPTIONS

@@ -30,20 +30,14 @@ from jjq import (
     TopicOffsets,
     TopicReader,
 )
-from jjq.integration import (
-    Backoff,
-    file_identity,
-    host,
-    maintain_while_present,
-    store_identity,
-    store_time_us,
-    topic_to_read_at,
-    version_of,
-)
+from jjq.base.backoff import Backoff
+from jjq.base.clock import host
+from jjq.scans.past import topic_to_read_at, version_of
 from pyspark_jjq import store_cache, trust
 from pyspark_jjq.options.boundaries import Instant
 from pyspark_jjq.options.parse import BrokerUrl, SharedUrl
 from pyspark_jjq.options.selection import Selection
+from pyspark_jjq.store_identity import file_identity, maintain_while_present, store_identity
 
 Result = TypeVar("Result")
 
@@ -300,7 +294,7 @@ def open_topics(path: str, selection: Selection) -> list[Topic]:
             selection.check_no_glob([topic.name for topic in topics])
     if selection.ending_time is None:
         return selected_topics
-    end_us = Instant(selection.ending_time).at_us(store_time_us(store))
+    end_us = Instant(selection.ending_time).at_us(store.backend.now_us())
     is_pattern = selection.pattern is not None  # a pattern may match topics that were created later
     return [topic_to_read_at(topic, end_us - 1, may_be_newer=is_pattern) for topic in selected_topics]
 

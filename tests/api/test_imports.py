@@ -29,9 +29,9 @@ def modules_after(*steps):
 
 
 def test_imports_help_and_a_first_open_load_only_what_they_need(tmp_path):
-    plain, integration, usage, opened = modules_after(
+    plain, backends, usage, opened = modules_after(
         "import jjq; assert {*jjq.__all__, 'errors', 'model'} <= {*dir(jjq)} and not hasattr(jjq, 'missing')",
-        "import jjq.integration",
+        "import jjq.backends",
         "from jjq.cli import main\nwith contextlib.suppress(SystemExit): main(['--help'])",
         f"jjq.open({str(tmp_path)!r}, maintenance=False).close()",
     )
@@ -40,7 +40,7 @@ def test_imports_help_and_a_first_open_load_only_what_they_need(tmp_path):
         *("jjq.api", "jjq.api.produce", "jjq.api.produce.open_producers"),
         *("jjq.base", "jjq.base.checks", "jjq.base.clock", "jjq.base.forks", "jjq.base.imports", "jjq.base.urls"),
     }
-    assert not integration & {"jjq.catalog", "jjq.directory", "jjq.server", "click"}
+    assert not backends & {"jjq.catalog", "jjq.directory", "jjq.server", "click"}
     assert not usage & {*EMBEDDED, *REMOTE, *OPTIONAL}
     assert opened & {*EMBEDDED, *REMOTE, *OPTIONAL} == {*EMBEDDED}
 
@@ -85,7 +85,7 @@ def test_preload_leaves_nothing_to_import_for_a_write_and_a_read(tmp_path, reque
         location = request.getfixturevalue("shared").url if kind == "shared" else str(tmp_path)
         if kind == "remote":
             location = stack.enter_context(broker(tmp_path, "--no-http"))["flight"]
-        preload = f"import jjq.integration; jjq.integration.preload({kind!r}); location = {location!r}"
+        preload = f"import jjq.backends; jjq.backends.preload({kind!r}); location = {location!r}"
         before, after = modules_after(preload, WRITE_AND_READ)
     late = [name for name in after - before if name.startswith(("jjq", "psycopg"))]
     assert [name for name in late if not name.startswith("jjq.filters.")] == []  # the parser of SQL text is large

@@ -5,7 +5,6 @@ import re
 import pytest
 
 import jjq
-from jjq.integration import stored_views
 from tests.support.installs import ROOT, installed, python
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.spark, pytest.mark.timeout(1800)]
@@ -77,5 +76,5 @@ def test_a_project_for_delta_lake_is_built_twice(tmp_path, monkeypatch):
             **dict.fromkeys(("merged", "keyed", "overwritten", "batched"), FIRST[:1] + SECOND),
         }
         assert rows(store.topic("shop.history"), "dbt_valid_to IS NOT NULL") == [(2, "new")]
-        assert stored_views(store).names() == ["shop.staged", "shop.table_first"]
+        assert store.backend.views().names() == ["shop.staged", "shop.table_first"]
         assert store.topic("shop.keyed").id == keyed

@@ -7,7 +7,8 @@ import pytest
 from pyspark.sql import types as t
 
 import jjq
-from jjq.integration import OneOf, to_us
+from jjq.base.clock import to_us
+from jjq.filters.predicates import OneOf
 from pyspark_jjq import versions
 from pyspark_jjq.adapter import filters
 from tests.support import predicates

@@ -8,7 +8,7 @@ import pytest
 from pyspark.sql.pandas.types import from_arrow_schema
 
 import jjq
-from jjq.integration import to_us
+from jjq.base.clock import to_us
 from pyspark_jjq.adapter.writes import batch_writer
 from pyspark_jjq.read.legacy_stream import LegacyStreamReader
 from tests.readers.model import moment

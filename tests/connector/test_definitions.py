@@ -4,7 +4,6 @@ import pytest
 from pyspark.sql.types import CharType, LongType, StructField, StructType
 
 import jjq
-from jjq.integration import stored_views
 from tests.support.adapter_requests import ID, Adapter
 
 pytestmark = pytest.mark.embedded
@@ -60,4 +59,4 @@ def test_a_view_with_schema_evolution_is_refused(store, mode):
     adapter.ask("put_view", name="v", mode="create", view=view)
     with pytest.raises(jjq.InvalidArgument):
         adapter.ask("put_view", name="v", mode="replace", view={"schema_mode": mode})
-    assert stored_views(store).get("v") == view
+    assert store.backend.views().get("v") == view

@@ -5,7 +5,8 @@ import pytest
 from pyspark.sql.pandas.types import from_arrow_schema
 
 import jjq
-from jjq.integration import Column, Compare, plan_overwrite
+from jjq.filters.predicates import Column, Compare
+from jjq.plans.overwrites import plan_overwrite
 from pyspark_jjq.write.writer import StreamWriter
 from tests.support.shared import wait_until
 from tests.support.writers import LATE_TASK, micro_batch, run_task, save, sink

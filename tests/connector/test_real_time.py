@@ -9,7 +9,7 @@ import pytest
 from pyspark.sql.pandas.types import from_arrow_schema
 
 import jjq
-from jjq.integration import AppendingStage
+from jjq.api.produce.appending_stage import AppendingStage
 from pyspark_jjq.adapter import real_time
 from pyspark_jjq.adapter.table import CatalogTable
 from pyspark_jjq.real_time import source as source_module

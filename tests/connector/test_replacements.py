@@ -5,7 +5,7 @@ import random
 import pytest
 
 import jjq
-from jjq.integration import to_us
+from jjq.base.clock import to_us
 from pyspark_jjq.adapter import requests
 from pyspark_jjq.read.legacy_stream import LegacyStreamReader
 from tests.readers.model import moment

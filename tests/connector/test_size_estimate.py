@@ -5,7 +5,7 @@ import pyarrow as pa
 import pytest
 
 from jjq import DataLoss
-from jjq.integration import LogAccess
+from jjq.scans.source import LogAccess
 from pyspark_jjq.adapter import size
 from tests.support.adapter_requests import USERS, Adapter, call, literal
 from tests.support.cold import maintain

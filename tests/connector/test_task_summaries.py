@@ -10,7 +10,7 @@ from pyspark.sql.pandas.types import from_arrow_schema
 
 import jjq
 from jjq.columns.schema import METADATA_TYPES
-from jjq.integration import WriteDetails
+from jjq.history.versions import WriteDetails
 from jjq.plans import summaries, written_keys
 from pyspark_jjq.write import bad_rows, task_output
 from pyspark_jjq.write.planning import Statement

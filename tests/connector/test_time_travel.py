@@ -8,9 +8,8 @@ import pytest
 
 import jjq
 from jjq.api.features import Features
-from jjq.base.clock import MINUTE_US
+from jjq.base.clock import MINUTE_US, to_us
 from jjq.catalog import commit_times
-from jjq.integration import to_us
 from jjq.server.run import Broker
 from jjq.server.settings import ServerSettings
 from tests.readers.model import moment

@@ -9,8 +9,10 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.integration import Overwrite, Provenance, WriterBatch
+from jjq.plans.overwrites import Overwrite
 from jjq.plans.partition_values import PartitionColumn, distinct_values, matching_values
+from jjq.plans.plan import WriterBatch
+from jjq.plans.provenance import Provenance
 from tests.support.write_plans import create, failed_precondition, start, table
 from tests.support.write_plans import load as static
 

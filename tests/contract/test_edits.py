@@ -6,7 +6,7 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.integration import WriterBatch
+from jjq.plans.plan import WriterBatch
 from tests.support.kept_segments import start
 from tests.support.tables import eager_snapshots, pass_history  # noqa: F401
 

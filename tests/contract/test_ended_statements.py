@@ -4,7 +4,7 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.integration import end_statement, in_statement
+from jjq.plans.statements import end_statement, in_statement
 from tests.support.lost_attempts import count_uncommitted_files
 from tests.support.stores import assert_intact
 

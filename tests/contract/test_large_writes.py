@@ -11,8 +11,9 @@ from jjq.access import large_partitions
 from jjq.client import staging as client_staging
 from jjq.engine import conditions
 from jjq.format import spill
-from jjq.integration import ChangeRows, SummaryCollector
 from jjq.plans import inserts, restoring, summaries, written_keys
+from jjq.plans.plan import ChangeRows
+from jjq.plans.summaries import SummaryCollector
 
 SCHEMA = pa.schema({"id": pa.string(), "day": pa.int64(), "total": pa.int64()})
 

@@ -5,7 +5,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 import jjq
-from jjq.integration import QuerySource
+from jjq.api.jobs import QuerySource
 from tests.support.job_commits import READER_KINDS, add_readers, backdated, commit_query, offsets_in
 
 ROW = b'{"n": 1}'

@@ -9,8 +9,10 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.integration import headers_array, run_payload, translate, using_cluster
+from jjq.access.offset_translation import translate
+from jjq.columns.headers import headers_array
 from jjq.plans import changed_slices, segment_reuse
+from jjq.plans.work import run_payload, using_cluster
 from tests.support.kept_segments import METADATA, add_segment, contents, day, load
 from tests.support.kept_segments import start as start_edits
 from tests.support.stores import assert_intact

@@ -3,13 +3,12 @@
 import pytest
 
 import jjq
-from jjq.integration import stored_views
 
 FIRST, SECOND = {"sql": "SELECT 'é\0%'"}, {"sql": "SELECT 2"}
 
 
 def test_views_are_created_replaced_renamed_and_deleted(store):
-    views = stored_views(store)
+    views = store.backend.views()
     assert [views.put("v", FIRST, mode) for mode in ("replace", "create", "create")] == [False, True, False]
     assert views.put("a.b", FIRST, "create_or_replace")
     assert views.put("a.b", SECOND, "replace")
@@ -19,7 +18,7 @@ def test_views_are_created_replaced_renamed_and_deleted(store):
 
 
 def test_a_name_belongs_to_either_a_view_or_a_topic(store):
-    views, draft = stored_views(store), store.draft_topic("v")
+    views, draft = store.backend.views(), store.draft_topic("v")
     store.create_topic("t")
     views.put("v", FIRST, "create")
     assert (views.put("t", FIRST, "create_or_replace"), views.rename("v", "t")) == (False, False)

@@ -4,7 +4,9 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.integration import Append, WriteDetails, with_details
+from jjq.history.versions import WriteDetails
+from jjq.plans.plan import Append
+from jjq.plans.write_details import with_details
 
 
 def test_optimizing_merges_all_small_segments_of_only_that_topic(store):

@@ -5,8 +5,10 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import jjq
-from jjq.integration import Append, ChangeRows, Correction, WriterBatch, plan_append, plan_overwrite
 from jjq.plans import inserts
+from jjq.plans.corrections import Correction
+from jjq.plans.overwrites import plan_overwrite
+from jjq.plans.plan import Append, ChangeRows, WriterBatch, plan_append
 from tests.support.write_plans import create, failed_precondition, load, start, table
 
 

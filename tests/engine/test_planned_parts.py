@@ -3,7 +3,10 @@
 import random
 
 import jjq
-from jjq.integration import DetachedTopic, LogAccess, Part, read_parts
+from jjq.client.detached import DetachedTopic
+from jjq.scans.reading import read_parts
+from jjq.scans.scan import Part
+from jjq.scans.source import LogAccess
 from pyspark_jjq.read.ranges import LossPolicy
 from pyspark_jjq.read.scans import DetachedLog
 

@@ -4,7 +4,6 @@ import pytest
 
 import jjq
 from jjq import migration, recovery
-from jjq.integration import stored_views
 from jjq.server.auth.tokens import TokenFile
 from jjq.server.settings import tokens_in
 from tests.support.brokers import serving
@@ -16,7 +15,7 @@ VIEW = {"sql": "SELECT 1"}
 def path(tmp_path):
     with jjq.open(tmp_path / "store", maintenance=False) as store:
         store.create_topic("t").push(b"x")
-        stored_views(store).put("v", VIEW, "create")
+        store.backend.views().put("v", VIEW, "create")
         store.maintain()
         recovery.backup(tmp_path / "store", tmp_path / "backup")
     return tmp_path / "store"
@@ -25,8 +24,8 @@ def path(tmp_path):
 def view_in(location):
     with jjq.open(location, read_only=True) as store:
         with pytest.raises(jjq.StoreReadOnly):
-            stored_views(store).delete("v")
-        return stored_views(store).get("v")
+            store.backend.views().delete("v")
+        return store.backend.views().get("v")
 
 
 def test_a_backup_and_a_rebuilt_catalog_have_the_views(path):
@@ -46,7 +45,7 @@ def test_a_migration_keeps_the_views(path, database):
 def test_a_view_has_the_permissions_of_its_name(path):
     token = TokenFile(tokens_in(path)).create("own", admin=("own*",), write=("w",))[0]
     with serving(path, "--no-http") as broker, jjq.connect(broker.flight, token=token) as store:
-        views = stored_views(store)
+        views = store.backend.views()
         views.put("own", VIEW, "create")
         for call, *names in (
             (views.get, "w"),

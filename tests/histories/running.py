@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import Any
 
 import jjq
+from jjq.backends import preload
 from jjq.engine import redaction_state
 from jjq.engine.maintenance import garbage, snapshots
 from jjq.engine.swaps import continuation
-from jjq.integration import preload
 from tests.histories.clients import Client, Site
 from tests.histories.guarantees import allowed
 from tests.histories.history import History, Kind

@@ -3,7 +3,7 @@
 import pyarrow as pa
 
 import jjq
-from jjq.integration import QueryInfo
+from jjq.history.queries import QueryInfo
 from pyspark_jjq.debezium import Replica
 from tests.support.debezium import current, table_of
 from tests.support.job_commits import offsets_in

@@ -16,8 +16,8 @@ import jjq
 from jjq.columns.declared_key import declare_key
 from jjq.columns.row_format import RowFormat
 from jjq.columns.rows import rows_to_columns
-from jjq.integration import read_latest
 from jjq.scans import latest
+from jjq.scans.reading import read_latest
 from tests.support.cold import evict_everything, maintain
 from tests.support.stores import assert_intact, roll
 from tests.support.tiers import by_tier

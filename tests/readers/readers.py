@@ -21,8 +21,8 @@ import pyarrow.parquet as pq
 from kafka.record.memory_records import MemoryRecords
 
 import jjq
+from jjq.base.clock import to_us
 from jjq.cli import main
-from jjq.integration import to_us
 from jjq.server.kafka.codes import Code
 from pyspark_jjq import DefaultSource
 from pyspark_jjq.adapter import requests

@@ -7,8 +7,8 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 import jjq
+from jjq.api.jobs import QuerySource
 from jjq.cli import main
-from jjq.integration import QuerySource
 from tests.support.brokers import create_token_secret, serving
 from tests.support.http import http_serving
 from tests.support.job_commits import backdated, commit_query, offsets_in, record_export

@@ -6,7 +6,6 @@ from datetime import UTC, datetime
 import pytest
 
 import jjq
-from jjq.integration import store_time_us
 from pyspark_jjq import register_catalog
 
 pytestmark = [pytest.mark.spark, pytest.mark.timeout(900)]
@@ -133,7 +132,7 @@ def test_a_keyed_table_equals_the_model(spark, store, draw, execute):
     for kind, rival in steps(draw, KEYED):
         model |= push(store, random_rows(draw, 3))
         assert stored(store) == sorted(model.items())
-        history.append((datetime.fromtimestamp(store_time_us(store) / 1e6, UTC), dict(model)))
+        history.append((datetime.fromtimestamp(store.backend.now_us() / 1e6, UTC), dict(model)))
         statement, changes = keyed_statement(
             kind, model, random_rows(draw, 4), draw.randint(2, 6), draw.choice(history)
         )

@@ -2,7 +2,6 @@
 
 import pytest
 
-from jjq.integration import stored_views
 from jjq.server.auth.tokens import TokenFile
 from jjq.server.settings import tokens_in
 from pyspark_jjq import register_catalog
@@ -23,7 +22,7 @@ def rows(spark, sql):
 @pytest.mark.skipif(SPARK >= (4, 2), reason="this Spark has views")
 def test_an_older_spark_refuses_views(spark, store):
     refused(spark, "CREATE VIEW jjq.topics.v AS SELECT 1 AS n", "does not support views")
-    stored_views(store).put("v", {}, "create")
+    store.backend.views().put("v", {}, "create")
     refused(spark, "SELECT * FROM jjq.topics.v")
 
 
@@ -43,7 +42,7 @@ def test_a_view_follows_its_tables_and_can_be_changed(spark, store):
     assert "Type: VIEW" in rows(spark, "SHOW TABLE EXTENDED IN jjq.s LIKE '*'")[0][3]
     refused(spark, "DROP SCHEMA jjq.s")
     spark.sql("DROP SCHEMA jjq.s CASCADE")
-    assert stored_views(store).names() == []
+    assert store.backend.views().names() == []
 
 
 @with_views
@@ -91,4 +90,4 @@ def test_a_view_keeps_no_token_and_gives_no_right_to_its_tables(spark, store):
             "DROP VIEW second.topics.of_log",
         ):
             refused(reader, statement, "Forbidden")
-    assert admin not in str(stored_views(store).get("of_log"))
+    assert admin not in str(store.backend.views().get("of_log"))

@@ -19,7 +19,7 @@ from typing import Any
 import pandas as pd  # noqa: F401  preloaded: pyarrow imports it for its first array
 
 import jjq.cli  # noqa: F401  as jjq_command does
-from jjq.integration import preload
+from jjq.backends import preload
 from jjq_command import main
 
 

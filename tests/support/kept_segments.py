@@ -5,7 +5,7 @@ import pickle
 import pyarrow as pa
 
 import jjq
-from jjq.integration import EditRecords
+from jjq.plans.edits import EditRecords
 
 METADATA = ["_partition", "_offset", "_timestamp", "_key", "_headers"]
 ROWS = 300  # of a day, which fill more than half a segment, so that maintenance merges none

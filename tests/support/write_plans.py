@@ -3,7 +3,8 @@
 import pyarrow as pa
 
 import jjq
-from jjq.integration import Column, OneOf, plan_overwrite
+from jjq.filters.predicates import Column, OneOf
+from jjq.plans.overwrites import plan_overwrite
 
 
 def create(store, name="t", key="id", **settings):

@@ -16,24 +16,17 @@ import pyarrow as pa
 from pyspark.sql.types import StructType
 
 from jjq import JjqError, Slice, Topic
-from jjq.integration import (
-    SEALED_BATCH_BYTES,
-    Bounds,
-    Column,
-    Compare,
-    Divided,
-    IsNull,
-    Junction,
-    LogAccess,
-    Part,
-    Predicate,
-    column_paths,
-    intersect,
-    map_concurrently,
-    read_parts,
-    statistics_name,
-)
-from jjq.integration import compute as pc
+from jjq.base.background import map_concurrently
+from jjq.columns import compute as pc
+from jjq.filters.predicates import Column, Compare, IsNull, Junction, Predicate, column_paths
+from jjq.filters.pruning import intersect
+from jjq.format.fields import statistics_name
+from jjq.format.sealed import SEALED_BATCH_BYTES
+from jjq.format.statistics import Bounds
+from jjq.scans.dividing import Divided
+from jjq.scans.reading import read_parts
+from jjq.scans.scan import Part
+from jjq.scans.source import LogAccess
 from pyspark_jjq.predicate_columns import comparable_column
 from pyspark_jjq.read.conversion import Converter
 from pyspark_jjq.read.rows import METADATA_TYPES, RowFormat

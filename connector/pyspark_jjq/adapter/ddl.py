@@ -16,7 +16,8 @@ from jjq import (
     Topic,
     TopicExists,
 )
-from jjq.integration import Swap, merge_schemas
+from jjq.columns.evolution import merge_schemas
+from jjq.plans.plan import Swap
 from pyspark_jjq.adapter.definition import (
     LENGTH_KEY,
     accepted_format,

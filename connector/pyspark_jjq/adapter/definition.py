@@ -10,7 +10,10 @@ import pyarrow as pa
 from pyspark.sql.types import ArrayType, CharType, DataType, MapType, StringType, StructField, StructType, VarcharType
 
 from jjq import InvalidArgument, Topic
-from jjq.integration import DELETED, can_cast, can_represent, match_names, merge_schemas
+from jjq.columns.casting import can_cast
+from jjq.columns.declared_key import DELETED
+from jjq.columns.evolution import can_represent, merge_schemas
+from jjq.columns.schema import match_names
 from pyspark_jjq.adapter.properties import INHERITED_KEY, setting_name, settings_of
 from pyspark_jjq.schemas import topic_schema
 from pyspark_jjq.write.columns import check_names

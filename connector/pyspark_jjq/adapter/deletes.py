@@ -3,7 +3,13 @@
 from __future__ import annotations
 
 from jjq import InvalidArgument
-from jjq.integration import Correction, Filter, Swap, WriteDetails, column_paths, plan_overwrite, with_details
+from jjq.filters.predicates import column_paths
+from jjq.filters.pruning import Filter
+from jjq.history.versions import WriteDetails
+from jjq.plans.corrections import Correction
+from jjq.plans.overwrites import plan_overwrite
+from jjq.plans.plan import Swap
+from jjq.plans.write_details import with_details
 from pyspark_jjq.adapter.filters import translate_exactly
 from pyspark_jjq.adapter.messages import WriteRequest
 from pyspark_jjq.adapter.names import store_of

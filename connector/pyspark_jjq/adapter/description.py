@@ -10,7 +10,8 @@ from typing import Any
 from pyspark.sql.types import BooleanType, StructField, StructType
 
 from jjq import InvalidArgument, Topic
-from jjq.integration import DELETED, PartitionColumn
+from jjq.columns.declared_key import DELETED
+from jjq.plans.partition_values import PartitionColumn
 from pyspark_jjq.adapter import views
 from pyspark_jjq.adapter.definition import DEFAULT_KEY, LENGTH_KEY
 from pyspark_jjq.adapter.messages import CatalogRequest

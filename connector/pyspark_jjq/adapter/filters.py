@@ -14,7 +14,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from jjq.integration import NEVER, Column, Compare, IsNull, Junction, OneOf, Predicate, TextMatch
+from jjq.filters.predicates import NEVER, Column, Compare, IsNull, Junction, OneOf, Predicate, TextMatch
 from pyspark_jjq.predicate_columns import Fields, comparable_column, resolve_column
 
 Node = Mapping[str, Any]

@@ -17,7 +17,10 @@ from pyspark.sql.datasource import InputPartition
 from pyspark.sql.types import IntegerType, StructField, StructType
 
 from jjq import DamagedSegment, DataLoss, ReadPoint, Slice, Topic, TopicDeleted
-from jjq.integration import Divided, has_bases, is_hidden, last_emptied, last_redacted, store_time_us
+from jjq.access.read_point import last_emptied, last_redacted
+from jjq.base.names import is_hidden
+from jjq.config import has_bases
+from jjq.scans.dividing import Divided
 from pyspark_jjq.adapter import layouts
 from pyspark_jjq.adapter.filters import ALWAYS, all_of, translate
 from pyspark_jjq.adapter.first_use import FirstUse, FixedTopic
@@ -256,7 +259,7 @@ def _absolute_time(options: SourceOptions, boundary: Boundary | None) -> Instant
     """Return the time that a relative boundary such as `-10 minutes` means now, or None for any other boundary."""
     if not isinstance(boundary, Instant):
         return None
-    now_us = store_time_us(open_store(options.path))
+    now_us = open_store(options.path).backend.now_us()
     is_absolute = boundary.at_us(now_us) == boundary.at_us(now_us + 1_000_000)
     if is_absolute:
         return None

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from jjq import Topic, Version
-from jjq.integration import ADD_KEY, WriteDetails
+from jjq.history.versions import ADD_KEY, WriteDetails
 
 _APPEND = {"mode": "Append"}
 # Delta Lake's name and parameters, by a statement's command or, without one, by the version's operation.

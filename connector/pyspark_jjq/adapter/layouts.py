@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from jjq import Slice
-from jjq.integration import Divided
+from jjq.scans.dividing import Divided
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read.layouts import TABLE_DIVISOR, Layout, layout_of, partition_of
 from pyspark_jjq.read.planning import plan_tasks

@@ -17,16 +17,14 @@ import pyarrow as pa
 from pyspark.sql.datasource import InputPartition
 
 from jjq import Topic
-from jjq.integration import (
-    SNAPSHOT_BATCH_ROWS,
-    LogAccess,
-    Predicate,
-    Scan,
-    copy_budget_bytes,
-    encode_key_columns,
-    one_of_table,
-    plan_pieces,
-)
+from jjq.access.row_keys import encode_columns as encode_key_columns
+from jjq.filters.predicates import Predicate
+from jjq.filters.value_sets import one_of_table
+from jjq.format.snapshots import BATCH_ROWS as SNAPSHOT_BATCH_ROWS
+from jjq.scans.dividing import plan_pieces
+from jjq.scans.scan import Scan
+from jjq.scans.source import LogAccess
+from jjq.storage.disk_cache import DISK
 from pyspark_jjq.adapter.filters import ALWAYS, all_of
 from pyspark_jjq.adapter.messages import ReadRequest
 from pyspark_jjq.adapter.names import store_of
@@ -143,7 +141,7 @@ def _suits_lookup(topic: Topic, key_count: int, cores: int) -> bool:
     found_bytes = min(key_count, size.rows) * size.bytes / max(1, size.rows)
     if key_count > MAX_LOOKUP_KEYS or found_bytes > MAX_LOOKUP_BYTES:
         return False
-    if is_repeated and size.bytes <= copy_budget_bytes():
+    if is_repeated and size.bytes <= DISK.capacity().bytes:
         return True
     decoded_rows = key_count * SNAPSHOT_BATCH_ROWS + size.tail_rows
     return decoded_rows * max(cores, _MIN_SCAN_CORES) <= size.rows

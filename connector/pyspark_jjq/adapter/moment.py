@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TypedDict
 
 from jjq import ReadPoint, Topic
-from jjq.integration import last_emptied
+from jjq.access.read_point import last_emptied
 from pyspark_jjq.adapter.messages import Request
 from pyspark_jjq.adapter.scan import current_offsets
 from pyspark_jjq.adapter.table import CatalogTable, topic_as_of

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from jjq import InvalidName, Store, StoreNotFound, Topic
-from jjq.integration import check_name, table_names
+from jjq.api import table_names
+from jjq.model import check_name
 from pyspark_jjq.adapter.messages import CatalogRequest, Request
 from pyspark_jjq.adapter.options import CatalogOptions
 from pyspark_jjq.stores import check_new_store, find_topic, open_store, starts_among_artifacts

@@ -6,7 +6,6 @@ import contextlib
 from collections.abc import Iterable
 
 from jjq import InvalidArgument, StoreNotFound
-from jjq.integration import stored_views
 from pyspark_jjq.adapter.messages import CatalogRequest
 from pyspark_jjq.adapter.names import CHANGES, DEFAULT, is_changes, prefix_of, store_of
 
@@ -24,7 +23,7 @@ def children(request: CatalogRequest) -> list[str] | None:
         names = _names_below(
             prefix, [*(topic.name for topic in store.topics()), *(f"{namespace}." for namespace in store.namespaces())]
         )
-        names += _names_below(prefix, stored_views(store).names())
+        names += _names_below(prefix, store.backend.views().names())
     if prefix and not names:
         return None
     child_names = {name.partition(".")[0] for name in names if "." in name} - {""}
@@ -45,7 +44,7 @@ def tables(request: CatalogRequest) -> list[str] | None:
 def views(request: CatalogRequest) -> list[str] | None:
     if not exists(request):
         return None
-    names = [] if is_changes(request["namespace"]) else stored_views(store_of(request)).names()
+    names = [] if is_changes(request["namespace"]) else store_of(request).backend.views().names()
     return _names_below(prefix_of(request["namespace"]), names)
 
 
@@ -63,7 +62,7 @@ def drop(request: CatalogRequest) -> list[str]:
         raise InvalidArgument(f"the schemas {DEFAULT} and {CHANGES} are built in, and cannot be dropped")
     store = store_of(request)
     names = [topic.name for topic in store.topics() if _names_below(prefix, [topic.name])]
-    view_names = [name for name in stored_views(store).names() if _names_below(prefix, [name])]
+    view_names = [name for name in store.backend.views().names() if _names_below(prefix, [name])]
     members = names + view_names
     if members and not (request["cascade"] and all(name.startswith(prefix) for name in members)):
         raise InvalidArgument(
@@ -71,7 +70,7 @@ def drop(request: CatalogRequest) -> list[str]:
             "subscribers and channels, use CASCADE with the schema's exact name"
         )
     for name in view_names:
-        stored_views(store).delete(name)
+        store.backend.views().delete(name)
     for name in names:
         store.delete_topic(name)
     for name in store.namespaces():

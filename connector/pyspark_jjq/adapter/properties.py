@@ -7,7 +7,10 @@ from dataclasses import fields
 from typing import Any
 
 from jjq import InvalidArgument, Topic, TopicConfig
-from jjq.integration import APPEND_ONLY, DEFAULT_COMPRESSION, did_you_mean, format_duration
+from jjq.base.clock import format_duration
+from jjq.base.suggestions import did_you_mean
+from jjq.config import DEFAULT_COMPRESSION
+from jjq.plans.preconditions import APPEND_ONLY
 from pyspark_jjq.adapter.options import CONNECTION_OPTIONS
 from pyspark_jjq.options.values import parse_long, suggest_name
 from pyspark_jjq.write.partition_columns import PARTITIONED_BY

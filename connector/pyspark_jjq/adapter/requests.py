@@ -12,7 +12,7 @@ from pyspark.sql.datasource import CaseInsensitiveDict
 from pyspark.sql.types import StructType
 
 from jjq import InvalidArgument, Topic
-from jjq.integration import across_replacements
+from jjq.access.by_name import across_replacements
 from pyspark_jjq.adapter import (
     columnar,
     ddl,

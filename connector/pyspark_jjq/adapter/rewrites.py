@@ -9,7 +9,8 @@ import re
 from pyspark.sql.types import StructType
 
 from jjq import InvalidArgument, Topic
-from jjq.integration import Hint, Precondition
+from jjq.errors import Hint
+from jjq.plans.preconditions import Precondition
 from pyspark_jjq import versions
 from pyspark_jjq.adapter.messages import WriteRequest
 from pyspark_jjq.adapter.table import CatalogTable

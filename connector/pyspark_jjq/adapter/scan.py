@@ -12,7 +12,12 @@ import pyarrow as pa
 from pyspark.sql.datasource import InputPartition
 
 from jjq import InvalidArgument, PartitionOffsets, Slice, Topic
-from jjq.integration import Compare, Divided, Filter, Predicate, divide, end_offsets_as_of, has_bases, version_of
+from jjq.config import has_bases
+from jjq.filters.predicates import Compare, Predicate
+from jjq.filters.pruning import Filter
+from jjq.scans.as_of import end_offsets_as_of
+from jjq.scans.dividing import Divided, divide
+from jjq.scans.past import version_of
 from pyspark_jjq.adapter import layouts
 from pyspark_jjq.adapter.cutoffs import FirstRows, find_cutoff
 from pyspark_jjq.adapter.filters import ALWAYS, Node, all_of, translate

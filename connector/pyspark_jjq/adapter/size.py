@@ -17,7 +17,12 @@ from typing import NamedTuple
 import pyarrow as pa
 
 from jjq import JjqError, Slice, Topic
-from jjq.integration import SEALED_BATCH_BYTES, Divided, LogAccess, Part, map_concurrently, read_parts
+from jjq.base.background import map_concurrently
+from jjq.format.sealed import SEALED_BATCH_BYTES
+from jjq.scans.dividing import Divided
+from jjq.scans.reading import read_parts
+from jjq.scans.scan import Part
+from jjq.scans.source import LogAccess
 from pyspark_jjq.read.conversion import Converter
 from pyspark_jjq.read.rows import RowFormat
 

@@ -12,7 +12,8 @@ from pyspark.sql.datasource import InputPartition
 from pyspark.sql.types import IntegerType, StructField, StructType
 
 from jjq import Forbidden, JjqError, Store, StoreReadOnly
-from jjq.integration import QuerySource, column_paths
+from jjq.api.jobs import QuerySource
+from jjq.filters.predicates import column_paths
 from pyspark_jjq import versions
 from pyspark_jjq.adapter.messages import StreamRequest
 from pyspark_jjq.options.parse import SourceOptions

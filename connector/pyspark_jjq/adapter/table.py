@@ -14,7 +14,9 @@ from typing import Any
 from pyspark.sql.types import NumericType, StructField, StructType
 
 from jjq import InvalidArgument, SchemaMismatch, Topic, TopicDeleted
-from jjq.integration import COMMIT_TYPES, DELETED, topic_to_read_at, version_of
+from jjq.columns.declared_key import DELETED
+from jjq.scans.feed_commits import COMMIT_TYPES
+from jjq.scans.past import topic_to_read_at, version_of
 from pyspark_jjq import versions
 from pyspark_jjq.adapter.properties import INHERITED_KEY, INHERITED_SETTINGS, properties_of
 from pyspark_jjq.options.parse import SourceOptions

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from jjq import InvalidArgument, InvalidName, StoreNotFound, Topic
-from jjq.integration import find_view, stored_views
+from jjq.api.views import find_view
 from pyspark_jjq import versions
 from pyspark_jjq.adapter.messages import CatalogRequest
 from pyspark_jjq.adapter.names import CHANGES, is_changes, name_of, store_of, topic_of, with_new_name
@@ -20,7 +20,7 @@ def view_of(request: CatalogRequest, topic: Topic | None) -> str | None:
     if is_changes(request["namespace"]) or (topic is not None and topic.name == name_of(request)):
         return None
     try:
-        view_name = find_view(stored_views(store_of(request)), name_of(request))
+        view_name = find_view(store_of(request).backend.views(), name_of(request))
     except (StoreNotFound, InvalidName):
         return None
     return view_name if topic is None or view_name == name_of(request) else None
@@ -42,7 +42,7 @@ def load(request: CatalogRequest, name: str) -> dict[str, Any] | None:
     )
     if needs_table:
         raise InvalidArgument(f"{name!r} is a view, so it takes no writes and has no history; name one of its tables")
-    definition = stored_views(store_of(request)).get(name) if request.get("views") else None
+    definition = store_of(request).backend.views().get(name) if request.get("views") else None
     return None if definition is None else {"view": {"catalog": request["catalog"]} | definition}
 
 
@@ -60,19 +60,19 @@ def put(request: CatalogRequest) -> bool:
         return False
     if definition.get("catalog") == request["catalog"]:  # another session may give this catalog another name
         del definition["catalog"]
-    return stored_views(store_of(request, create=True)).put(existing_name or name, definition, request["mode"])
+    return store_of(request, create=True).backend.views().put(existing_name or name, definition, request["mode"])
 
 
 def rename(request: CatalogRequest) -> bool:
     name = view_of(request, topic_of(request)) or name_of(request)
     target = with_new_name(request)
     is_free = topic_of(target) is None and view_of(target, None) in (None, name)
-    return is_free and stored_views(store_of(request)).rename(name, _new_name(target))
+    return is_free and store_of(request).backend.views().rename(name, _new_name(target))
 
 
 def drop(request: CatalogRequest) -> bool:
     name = view_of(request, topic_of(request))
-    return name is not None and stored_views(store_of(request)).delete(name)
+    return name is not None and store_of(request).backend.views().delete(name)
 
 
 def _new_name(request: CatalogRequest) -> str:

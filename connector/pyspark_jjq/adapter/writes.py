@@ -11,16 +11,13 @@ from typing import Any
 from pyspark.sql.types import StructType
 
 from jjq import InvalidArgument, ReadPoint, SchemaMismatch, StoreNotFound, Topic
-from jjq.integration import (
-    Predicate,
-    WriteDetails,
-    WriterBatch,
-    check_may_change,
-    key_statement,
-    last_redacted,
-    topic_key_statement,
-    warn_of_unknown_read,
-)
+from jjq.access.read_point import last_redacted
+from jjq.filters.predicates import Predicate
+from jjq.history.versions import WriteDetails
+from jjq.plans.key_advice import key_statement, topic_key_statement
+from jjq.plans.losses import warn_of_unknown_read
+from jjq.plans.plan import WriterBatch
+from jjq.plans.preconditions import check_may_change
 from pyspark_jjq.adapter import rewrites
 from pyspark_jjq.adapter.definition import DEFAULT_KEY
 from pyspark_jjq.adapter.filters import translate_exactly

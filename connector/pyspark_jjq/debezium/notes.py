@@ -11,8 +11,8 @@ from typing import Any
 import pyarrow as pa
 
 import jjq
+from jjq.columns import compute
 from jjq.debezium import notes
-from jjq.integration import compute
 
 log = logging.getLogger("jjq.spark")
 

@@ -14,6 +14,8 @@ from typing import TYPE_CHECKING
 import pyarrow as pa
 
 import jjq
+from jjq.columns.declared_key import DELETED
+from jjq.config import has_bases
 from jjq.debezium.alterations import Alterations, Columns
 from jjq.debezium.changes import check_key, key_schema, plan_changes, table_of, unordered_error
 from jjq.debezium.columns import parse_columns
@@ -23,7 +25,8 @@ from jjq.debezium.placeholder import DEFAULT
 from jjq.debezium.positions import ChangePosition, precedes
 from jjq.debezium.snapshots import NEW_SNAPSHOT, SnapshotTracker
 from jjq.debezium.type_changes import TableTypes, TypeChangeChecker
-from jjq.integration import DELETED, QueryInfo, QueryRecord, RunId, has_bases
+from jjq.history.queries import QueryInfo, QueryRecord
+from jjq.history.run_ids import RunId
 from pyspark_jjq.debezium.notes import Notes
 from pyspark_jjq.debezium.saved_types import SavedTypes
 from pyspark_jjq.write.identity import QUERY_ID

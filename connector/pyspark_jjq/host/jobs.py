@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from jjq import JjqError, Store
-from jjq.integration import run_payload, using_cluster
+from jjq.plans.work import run_payload, using_cluster
 from pyspark_jjq.host.link import Link, Message
 from pyspark_jjq.stores import DriverPath, open_store
 

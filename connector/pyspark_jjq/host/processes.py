@@ -27,7 +27,7 @@ from typing import NoReturn
 
 import pyarrow as pa
 
-from jjq.integration import preload
+from jjq.backends import preload
 from pyspark_jjq import store_cache
 from pyspark_jjq.host.driver import DriverCalls
 from pyspark_jjq.host.link import Link, Message

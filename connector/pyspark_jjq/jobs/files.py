@@ -22,8 +22,15 @@ from pyspark.sql import DataFrame, SparkSession, functions, types
 from pyspark.sql.pandas.types import from_arrow_schema
 
 from jjq import JjqError
-from jjq import job_support as loader
-from jjq.integration import check_schema, conform
+from jjq.base.terminal import escape_controls
+from jjq.columns.casting import conform
+from jjq.columns.schema import check_schema
+from jjq.loading import options as loading_options
+from jjq.loading.csv_reader import CsvReader
+from jjq.loading.inference import infer_schema
+from jjq.loading.ledger import ConventionLedger
+from jjq.loading.names import describe_unknown
+from jjq.loading.sources import InputFile, InputSource
 from pyspark_jjq.jobs import csv_headers
 from pyspark_jjq.jobs.checks import Refused
 from pyspark_jjq.jobs.flags import as_local, local_path, positive
@@ -34,14 +41,14 @@ _SPARK_MODES = {"fail": "FAILFAST", "null": "PERMISSIVE", "drop": "DROPMALFORMED
 _SWITCH = {"action": "store_const", "const": True}
 _LOADER_FLAGS: dict[str, dict[str, Any]] = {
     "encoding": {"metavar": "NAME", "help": "text encoding, such as cp1250"},
-    "quoting": {"choices": loader.options.QUOTING, "help": "how CSV escapes quotes"},
+    "quoting": {"choices": loading_options.QUOTING, "help": "how CSV escapes quotes"},
     "no_header": {**_SWITCH, "help": "the CSV files have no header row"},
     "header_line": {"type": positive, "metavar": "N", "help": "line number of the CSV header"},
     "skip_rows": {"type": int, "metavar": "N", "help": "omit the first N rows after the CSV header"},
     "skip_footer": {"type": int, "metavar": "N", "help": "omit the last N non-empty lines of each CSV file"},
     "keep_empty_rows": {**_SWITCH, "help": "load CSV rows of bare separators"},
     "skip_empty_rows": {**_SWITCH, "help": "omit blank lines in a CSV of one column"},
-    "decimal": {"choices": list(loader.options.DECIMAL_SEPARATORS), "help": "decimal mark"},
+    "decimal": {"choices": list(loading_options.DECIMAL_SEPARATORS), "help": "decimal mark"},
     "date_format": {"action": "append", "metavar": "FORMAT", "help": "such as %%d/%%m/%%Y; repeatable"},
     "timezone": {"metavar": "ZONE", "help": "zone of times that have none (default: that of the Spark session)"},
     "rename": {"action": "append", "metavar": "OLD=NEW", "help": "load a column under another name; repeatable"},
@@ -94,11 +101,9 @@ class FileStream:
         if self._reader == "spark":
             csv_headers.require_header(self._directory, options.separator or ",", options.checkpoint, columns, origin)
         elif path := csv_headers.next_file(self._directory, options.checkpoint):
-            names = loader.CsvReader(
-                loader.InputSource(loader.InputFile(path), self._read_options(), _print_note), columns
-            ).named_columns
+            names = CsvReader(InputSource(InputFile(path), self._read_options(), _print_note), columns).named_columns
             if unknown_names := [name for name in names if name not in columns]:
-                raise Refused(f"--files: {path}: {loader.describe_unknown(unknown_names, columns)}")
+                raise Refused(f"--files: {path}: {describe_unknown(unknown_names, columns)}")
 
     def infer_schema(self, spark: SparkSession) -> types.StructType:
         """Return the columns of all files. jjq's loader reads them on the driver. Raises Refused if they have no rows."""
@@ -112,12 +117,11 @@ class FileStream:
         elif files:
             read_options = self._read_options(spark)
             sources = [
-                loader.InputSource(loader.InputFile.in_directory(self._directory, path), read_options, _print_note)
-                for path in files
+                InputSource(InputFile.in_directory(self._directory, path), read_options, _print_note) for path in files
             ]
             try:
-                return from_arrow_schema(loader.infer_schema(sources, _print_note), prefer_timestamp_ntz=True)
-            except loader.options.EmptyInput:
+                return from_arrow_schema(infer_schema(sources, _print_note), prefer_timestamp_ntz=True)
+            except loading_options.EmptyInput:
                 pass
         raise Refused(f"{self._directory} has no rows to infer columns from; pass --schema")
 
@@ -157,10 +161,9 @@ class FileStream:
             spark_options |= {"sep": options.separator or ",", "nullValue": options.null}
         return spark_options
 
-    def _read_options(self, spark: SparkSession | None = None) -> loader.options.ReadOptions:
+    def _read_options(self, spark: SparkSession | None = None) -> loading_options.ReadOptions:
         """Translate the job's flags into the loader's options. The time zone defaults to the session's."""
         options = self._options
-        parsing = loader.options
         if min(options.skip_rows or 0, options.skip_footer or 0) < 0:
             raise Refused("--skip-rows and --skip-footer cannot be negative")
         zone = options.timezone
@@ -169,13 +172,13 @@ class FileStream:
         flags = {name: getattr(options, name) for name in _LOADER_FLAGS}
         settings = {name: value for name, value in flags.items() if value is not None}
         settings |= {
-            "delimiter": options.separator and parsing.parse_delimiter(options.separator),
-            "encoding": options.encoding and parsing.parse_encoding(options.encoding),
-            "date_format": [parsing.parse_date_format(pattern) for pattern in options.date_format or ()],
-            "timezone": parsing.parse_timezone(zone or "UTC"),
-            "rename": dict(map(parsing.parse_rename, options.rename or ())),
+            "delimiter": options.separator and loading_options.parse_delimiter(options.separator),
+            "encoding": options.encoding and loading_options.parse_encoding(options.encoding),
+            "date_format": [loading_options.parse_date_format(pattern) for pattern in options.date_format or ()],
+            "timezone": loading_options.parse_timezone(zone or "UTC"),
+            "rename": dict(map(loading_options.parse_rename, options.rename or ())),
         }
-        return parsing.ReadOptions(
+        return loading_options.ReadOptions(
             options.format, null=[options.null], malformed=options.malformed, spark_rules=True, **settings
         )
 
@@ -183,7 +186,7 @@ class FileStream:
 def _parse_files(
     batches: Iterable[pa.RecordBatch],
     directory: Path,
-    reading: loader.options.ReadOptions,
+    reading: loading_options.ReadOptions,
     spark_columns: pa.Schema,
     checkpoint: Path | None,
 ) -> Iterator[pa.RecordBatch]:
@@ -194,28 +197,23 @@ def _parse_files(
         if remote_names := [name for name in names if not name.startswith("file:")]:
             raise JjqError(f"{remote_names[0]} is not on a mounted file system; use --reader spark")
         paths = [Path(os.path.normpath(name.removeprefix("file:"))) for name in names]
-        sources = {
-            path: loader.InputSource(loader.InputFile.in_directory(directory, path), reading, _print_note)
-            for path in paths
-        }
+        sources = {path: InputSource(InputFile.in_directory(directory, path), reading, _print_note) for path in paths}
         # Also give the loader the files of other tasks, because they can show how to read an ambiguous value.
         for path in _data_files(directory):
             if path not in sources:
                 with contextlib.suppress(JjqError):  # removed since the listing
-                    sources[path] = loader.InputSource(
-                        loader.InputFile.in_directory(directory, path), reading, lambda _: None
-                    )
-        ledger = loader.ConventionLedger(checkpoint, list(sources.values()))
+                    sources[path] = InputSource(InputFile.in_directory(directory, path), reading, lambda _: None)
+        ledger = ConventionLedger(checkpoint, list(sources.values()))
         for path in paths:
-            with contextlib.suppress(loader.options.EmptyInput):
+            with contextlib.suppress(loading_options.EmptyInput):
                 for table in ledger.read_tables(sources[path], columns):
                     yield from conform(table, columns).cast(spark_columns).to_batches()
     except JjqError as error:
-        raise JjqError(loader.escape_controls(error.message)) from None  # `run` finds this class in Spark's message
+        raise JjqError(escape_controls(error.message)) from None  # `run` finds this class in Spark's message
 
 
 def _print_note(message: str) -> None:
-    print(f"note: {loader.escape_controls(message)}", file=sys.stderr)
+    print(f"note: {escape_controls(message)}", file=sys.stderr)
 
 
 def _data_files(directory: Path) -> Iterator[Path]:

@@ -10,8 +10,10 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from jjq import InvalidArgument
-from jjq.integration import check_name, did_you_mean, is_database_url, parse_instant
-from jjq.job_support import hide_passwords
+from jjq.base.clock import parse_instant
+from jjq.base.suggestions import did_you_mean
+from jjq.base.urls import hide_passwords, is_database_url
+from jjq.model import check_name
 
 
 class Parser(argparse.ArgumentParser):

@@ -18,8 +18,9 @@ from pyspark.sql.streaming.query import StreamingQuery
 from pyspark.sql.streaming.readwriter import DataStreamWriter
 
 import jjq
-from jjq.integration import counted, is_database_url
-from jjq.job_support import escape_controls
+from jjq.base.checks import counted
+from jjq.base.terminal import escape_controls
+from jjq.base.urls import is_database_url
 from pyspark_jjq.jobs.checks import Refused, find_topic
 from pyspark_jjq.jobs.flags import as_local
 from pyspark_jjq.options.parse import parse_source

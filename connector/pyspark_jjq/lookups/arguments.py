@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 import pyarrow as pa
 
 from jjq import InvalidArgument
-from jjq.integration import short_repr
+from jjq.base.checks import short_repr
 from pyspark_jjq.lookups.table import TableDefinition
 from pyspark_jjq.options.values import suggest_name
 

@@ -14,7 +14,7 @@ from pyspark.errors import AnalysisException
 from pyspark.sql import Column, DataFrame, functions, types
 
 from jjq import InvalidArgument, SchemaMismatch
-from jjq.integration import inexact_type
+from jjq.columns.declared_key import inexact_type
 from pyspark_jjq.lookups.table import TableDefinition
 from pyspark_jjq.options.values import suggest_name
 from pyspark_jjq.schemas import spark_field

@@ -14,7 +14,10 @@ from pyspark.sql import types
 from pyspark.sql.types import BooleanType, StructField, StructType
 
 from jjq import SchemaMismatch
-from jjq.integration import across_replacements, aligned_rows, can_represent, compute, convert_to_version, merge_schemas
+from jjq.access.by_name import across_replacements
+from jjq.columns import compute
+from jjq.columns.evolution import can_represent, convert_to_version, merge_schemas
+from jjq.scans.lookups import aligned_rows
 from pyspark_jjq import versions
 from pyspark_jjq.errors import message_first
 from pyspark_jjq.lookups.table import TableAddress, TableDefinition, leaf_fields

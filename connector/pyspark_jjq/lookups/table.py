@@ -10,7 +10,8 @@ from typing import Any
 import pyarrow as pa
 
 from jjq import InvalidArgument, Topic
-from jjq.integration import DELETED, topic_key_statement
+from jjq.columns.declared_key import DELETED
+from jjq.plans.key_advice import topic_key_statement
 from pyspark_jjq.options.parse import BROKER_OPTIONS, parse_source
 from pyspark_jjq.options.values import suggest_name
 from pyspark_jjq.stores import DriverPath, open_store

@@ -10,7 +10,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from jjq import InvalidArgument
-from jjq.integration import MAX_PARTITIONS, parse_instant, short_repr
+from jjq.base.checks import short_repr
+from jjq.base.clock import parse_instant
+from jjq.config import MAX_PARTITIONS
 from pyspark_jjq.options.selection import Selection
 from pyspark_jjq.options.values import LONG_MAX, json_object, parse_long, short_json, suggest_name
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from jjq.integration import COMMIT_TYPES
+from jjq.scans.feed_commits import COMMIT_TYPES
 
 METADATA_COLUMNS = ("_topic", "_partition", "_offset", "_timestamp", "_key", "_headers")
 

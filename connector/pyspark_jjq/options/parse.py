@@ -16,17 +16,11 @@ from typing import Any
 from urllib.parse import unquote
 
 from jjq import InvalidArgument, TopicConfig
-from jjq.integration import (
-    COMMIT_TYPES,
-    MAX_PARTITIONS,
-    check_name,
-    check_version_order,
-    is_connection_string,
-    is_database_url,
-    reject_tilde,
-    short_repr,
-    without_password,
-)
+from jjq.base.checks import reject_tilde, short_repr
+from jjq.base.urls import is_connection_string, is_database_url, without_password
+from jjq.config import MAX_PARTITIONS
+from jjq.model import check_name
+from jjq.scans.feed_commits import COMMIT_TYPES, check_version_order
 from pyspark_jjq import trust
 from pyspark_jjq.options.boundaries import (
     EARLIEST,

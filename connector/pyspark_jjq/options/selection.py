@@ -9,7 +9,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from jjq import InvalidArgument
-from jjq.integration import MAX_PARTITIONS, short_repr
+from jjq.base.checks import short_repr
+from jjq.config import MAX_PARTITIONS
 from pyspark_jjq.options.values import json_object, names_in, short_json
 
 _MAX_LISTED = 3  # topics listed in an error

@@ -7,7 +7,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from jjq import InvalidArgument
-from jjq.integration import did_you_mean, reject_duplicate_keys, short_repr
+from jjq.base.checks import reject_duplicate_keys, short_repr
+from jjq.base.suggestions import did_you_mean
 
 LONG_MAX = 2**63 - 1  # Spark keeps offsets and limits as JVM longs
 _MAX_CHARS = 200

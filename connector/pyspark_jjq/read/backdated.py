@@ -6,7 +6,7 @@ import contextlib
 import logging
 
 from jjq import TopicDeleted
-from jjq.integration import OffsetInterval, count_older_rows, offset_ranges_by_time
+from jjq.scans.backdated import OffsetInterval, count_older_rows, offset_ranges_by_time
 from pyspark_jjq.options.boundaries import EARLIEST, LATEST, Boundary, Instant, TimesByTopic
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read import ranges

@@ -5,17 +5,13 @@ from __future__ import annotations
 import pyarrow as pa
 
 from jjq import SchemaMismatch
-from jjq.integration import (
-    CHANGE_TYPE,
-    COMMIT_SOURCES,
-    INSERT,
-    Probe,
-    TopicState,
-    column_paths,
-    convert_to_version,
-    leaf_paths,
-    select_field_paths,
-)
+from jjq.access.topic_state import TopicState
+from jjq.columns.evolution import convert_to_version
+from jjq.filters.predicates import column_paths
+from jjq.filters.probe import Probe
+from jjq.format.fields import leaf_paths, select_field_paths
+from jjq.scans.change_feed import CHANGE_TYPE, INSERT
+from jjq.scans.feed_commits import COMMIT_SOURCES
 from pyspark_jjq.read.rows import METADATA_TYPES, RowFormat
 from pyspark_jjq.schemas import TIMESTAMP_TYPES, spark_field
 from pyspark_jjq.session_tables import is_table, widening_advice

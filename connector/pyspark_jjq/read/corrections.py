@@ -17,7 +17,10 @@ from typing import NamedTuple
 import pyarrow as pa
 
 from jjq import InvalidArgument, SchemaMismatch, Topic, TopicDeleted, Version
-from jjq.integration import ANY_VERSION, UNKNOWN_REPLACEMENT, can_represent_fields, resume_at
+from jjq.access.offset_translation import resume_at
+from jjq.columns.evolution import can_represent_fields
+from jjq.history.versions import ANY_VERSION
+from jjq.history.versions import UNKNOWN as UNKNOWN_REPLACEMENT
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read import ranges
 from pyspark_jjq.read.added_rows import first_added_offsets

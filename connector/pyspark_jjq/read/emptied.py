@@ -10,7 +10,7 @@ import logging
 from collections.abc import Mapping
 
 from jjq import TopicDeleted
-from jjq.integration import emptied_at
+from jjq.scans.history import emptied_at
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read.offsets import StreamOffsets, StreamPosition
 from pyspark_jjq.read.ranges import LossPolicy

@@ -8,10 +8,8 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 from jjq import InvalidArgument, Slice, Topic
-from jjq.integration import (
-    LogAccess,
-    LogPosition,
-    Scan,
+from jjq.model import LogPosition
+from jjq.scans.feed_commits import (
     ending_offsets,
     resolve_times,
     round_up_to_version,
@@ -19,6 +17,8 @@ from jjq.integration import (
     versions_after,
     with_closed_end,
 )
+from jjq.scans.scan import Scan
+from jjq.scans.source import LogAccess
 from pyspark_jjq.options.boundaries import LATEST, Version
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.stores import TopicView, pinned_topic

@@ -20,7 +20,8 @@ from dataclasses import replace
 from pyspark.sql.types import StructType
 
 from jjq import InvalidArgument, Topic
-from jjq.integration import DELETED, has_bases
+from jjq.columns.declared_key import DELETED
+from jjq.config import has_bases
 from pyspark_jjq.options.boundaries import EARLIEST, Instant, names_earliest
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read.rows import filter_column_names

@@ -13,7 +13,9 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from jjq import Slice
-from jjq.integration import Divided, Part, intersect
+from jjq.filters.pruning import intersect
+from jjq.scans.dividing import Divided
+from jjq.scans.scan import Part
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.options.values import LONG_MAX
 from pyspark_jjq.read import planning, table_tasks

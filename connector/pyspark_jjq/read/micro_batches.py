@@ -7,18 +7,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from jjq import PartitionOffsets, Slice, Topic, TopicDeleted
-from jjq.integration import (
-    Divided,
-    Part,
-    RemovalWatch,
-    TablePart,
-    check_keys_stay,
-    divide,
-    intersect,
-    last_redacted,
-    plan_first_batch,
-    retry_for_new_bases,
-)
+from jjq.access.read_point import last_redacted
+from jjq.filters.pruning import intersect
+from jjq.model import TablePart
+from jjq.scans.dividing import Divided, divide
+from jjq.scans.feed_removals import RemovalWatch
+from jjq.scans.planning import check_keys_stay, plan_first_batch, retry_for_new_bases
+from jjq.scans.scan import Part
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read import layouts, ranges, scans, table_tasks
 from pyspark_jjq.read.corrections import leads_to

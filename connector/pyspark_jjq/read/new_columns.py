@@ -14,7 +14,8 @@ import pyarrow as pa
 from pyspark.sql.types import DataType, StructType
 
 from jjq import SchemaMismatch, Slice, Topic, TopicDeleted
-from jjq.integration import CHANGE_TYPE, DELETED
+from jjq.columns.declared_key import DELETED
+from jjq.scans.change_feed import CHANGE_TYPE
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read.rows import METADATA_TYPES, RowFormat
 from pyspark_jjq.session_tables import is_table, selects_columns

@@ -28,7 +28,8 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from jjq import InvalidArgument
-from jjq.integration import MAX_PARTITIONS, short_repr
+from jjq.base.checks import short_repr
+from jjq.config import MAX_PARTITIONS
 from pyspark_jjq.options.values import LONG_MAX, parse_long
 
 VERSION = 1

@@ -23,7 +23,8 @@ from jjq import (
     TopicDeleted,
     TopicNotFound,
 )
-from jjq.integration import SubscriberOwner, check_name
+from jjq.api.writer_positions import SubscriberOwner
+from jjq.model import check_name
 from pyspark_jjq.options.selection import Selection
 from pyspark_jjq.read.offsets import StreamOffsets, StreamPosition, TopicPositions
 from pyspark_jjq.read.stable_offsets import translate_positions

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from pyspark.sql import datasource
 
-from jjq.integration import Junction
+from jjq.filters.predicates import Junction
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read.reader import BatchReader
 from pyspark_jjq.read.rows import RowFormat

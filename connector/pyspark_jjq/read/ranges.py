@@ -7,7 +7,6 @@ from collections.abc import Mapping
 from typing import Any
 
 from jjq import DataLoss, InvalidArgument, OffsetOutOfRange, PartitionOffsets, Slice, TopicDeleted
-from jjq.integration import store_time_us
 from pyspark_jjq.options.boundaries import (
     EARLIEST,
     LATEST,
@@ -119,7 +118,7 @@ def resolve(topic: TopicView, boundary: Boundary, options: SourceOptions, *, end
             },
         )
     if isinstance(boundary, Instant):
-        times: Mapping[int, int] = dict.fromkeys(extents, boundary.at_us(store_time_us(open_store(options.path))))
+        times: Mapping[int, int] = dict.fromkeys(extents, boundary.at_us(open_store(options.path).backend.now_us()))
     else:
         times = boundary.topics[topic.name]
         _check_partitions(topic, times, end=end)

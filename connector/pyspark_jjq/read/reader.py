@@ -18,20 +18,14 @@ import pyarrow as pa
 from pyspark.sql.datasource import DataSourceReader, InputPartition
 
 from jjq import InvalidArgument, Slice, Store, StoreNotFound, Topic, TopicDeleted
-from jjq.integration import (
-    CommitColumns,
-    DetachedTopic,
-    Divided,
-    Filter,
-    LogPosition,
-    Part,
-    Predicate,
-    Scan,
-    intersect,
-    omitted_base_rows,
-    plan_pieces,
-    refuse_omitted_base,
-)
+from jjq.client.detached import DetachedTopic
+from jjq.filters.predicates import Predicate
+from jjq.filters.pruning import Filter, intersect
+from jjq.model import LogPosition
+from jjq.scans.dividing import Divided, plan_pieces
+from jjq.scans.feed_commits import CommitColumns
+from jjq.scans.planning import omitted_base_rows, refuse_omitted_base
+from jjq.scans.scan import Part, Scan
 from pyspark_jjq.errors import message_first
 from pyspark_jjq.options.boundaries import EARLIEST, LATEST
 from pyspark_jjq.options.parse import BrokerUrl, SharedUrl, SourceOptions

@@ -17,7 +17,7 @@ import pyspark
 from pyspark import TaskContext
 
 from jjq import TopicDeleted
-from jjq.integration import Divided
+from jjq.scans.dividing import Divided
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.stores import pinned_topic
 

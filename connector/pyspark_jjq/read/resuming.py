@@ -12,7 +12,8 @@ from collections.abc import Sequence
 from pyspark.sql.datasource import InputPartition
 
 from jjq import InvalidArgument, JjqError
-from jjq.integration import RunId, topics_in
+from jjq.history.queries import topics_in
+from jjq.history.run_ids import RunId
 from pyspark_jjq.errors import message_first
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read.offsets import INITIAL, StreamOffsets

@@ -29,22 +29,15 @@ from pyspark.sql.types import (
 )
 
 from jjq import InvalidArgument, Topic
-from jjq.integration import (
-    CHANGE_TYPE,
-    COMMIT_TYPES,
-    DELETED,
-    Filter,
-    Predicate,
-    TopicState,
-    can_represent,
-    check_commit_columns,
-    check_feed,
-    column_paths,
-    leaf_paths,
-    merge_schemas,
-    parse_where,
-    select_field_paths,
-)
+from jjq.access.topic_state import TopicState
+from jjq.columns.declared_key import DELETED
+from jjq.columns.evolution import can_represent, merge_schemas
+from jjq.filters.language import parse_where
+from jjq.filters.predicates import Predicate, column_paths
+from jjq.filters.pruning import Filter
+from jjq.format.fields import leaf_paths, select_field_paths
+from jjq.scans.change_feed import CHANGE_TYPE, check_feed
+from jjq.scans.feed_commits import COMMIT_TYPES, check_commit_columns
 from pyspark_jjq import versions
 from pyspark_jjq.options.parse import COLUMN_OPTIONS, SourceOptions
 from pyspark_jjq.options.values import suggest_name

@@ -10,23 +10,17 @@ from typing import Protocol
 import pyarrow as pa
 
 from jjq import DataLoss, Slice, Store, Topic, TopicDeleted
-from jjq.integration import (
-    SEALED_BATCH_BYTES,
-    DetachedTopic,
-    LogAccess,
-    Part,
-    PlannedLog,
-    TablePart,
-    check_feed_start,
-    ranges_after,
-    read_feed,
-    read_parts,
-    read_planned_parts,
-    resolve_times,
-    store_time_us,
-    stream_starts,
-    warn_of_inexact_feed,
-)
+from jjq.base.offset_ranges import ranges_after
+from jjq.client.detached import DetachedTopic
+from jjq.format.sealed import SEALED_BATCH_BYTES
+from jjq.model import TablePart
+from jjq.scans.change_feed import read_feed
+from jjq.scans.feed_commits import resolve_times
+from jjq.scans.history import check_feed_start, warn_of_inexact_feed
+from jjq.scans.planning import stream_starts
+from jjq.scans.reading import PlannedLog, read_parts, read_planned_parts
+from jjq.scans.scan import Part
+from jjq.scans.source import LogAccess
 from pyspark_jjq.options.boundaries import (
     EARLIEST,
     LATEST,
@@ -56,7 +50,7 @@ def await_ending(options: SourceOptions) -> None:
         return
     for topic in open_topics(options.path, options.selection):
         if isinstance(ending, Instant):
-            us = ending.at_us(store_time_us(open_store(options.path)))
+            us = ending.at_us(open_store(options.path).backend.now_us())
         else:
             us = max(ending.topics.get(topic.name, {}).values(), default=0)
         if 0 < us < feed_ranges.LAST_US:
@@ -71,7 +65,7 @@ def to_read_position(options: SourceOptions, boundary: Boundary, view: TopicView
     if isinstance(boundary, Version):
         return feed_ranges.at_version(options, boundary, view)
     if isinstance(boundary, Instant):
-        return feed_ranges.time_of(boundary.at_us(store_time_us(open_store(options.path))))
+        return feed_ranges.time_of(boundary.at_us(open_store(options.path).backend.now_us()))
     if isinstance(boundary, TimesByTopic):
         return {p: feed_ranges.time_of(us) for p, us in boundary.topics[view.name].items()}
     topic_offsets = boundary.topics[view.name] if isinstance(boundary, OffsetsByTopic) else boundary

@@ -6,7 +6,7 @@ import contextlib
 import logging
 
 from jjq import JjqError
-from jjq.integration import counted
+from jjq.base.checks import counted
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read.offsets import StreamOffsets
 from pyspark_jjq.stores import fetch_views, open_store

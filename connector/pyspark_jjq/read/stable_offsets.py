@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from jjq import Topic, TopicDeleted
-from jjq.integration import check_end_offsets, check_range, resume_at, translate
+from jjq.access.offset_translation import check_end_offsets, check_range, resume_at, translate
 from pyspark_jjq.options.boundaries import Boundary, Edge, OffsetsByTopic
 from pyspark_jjq.read.offsets import StreamOffsets, TopicPositions
 from pyspark_jjq.stores import TopicView, pinned_topic

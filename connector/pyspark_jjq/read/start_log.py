@@ -6,7 +6,7 @@ import contextlib
 import logging
 
 from jjq import JjqError
-from jjq.integration import RunId
+from jjq.history.run_ids import RunId
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read.offsets import StreamOffsets
 from pyspark_jjq.resume_tokens import ResumeToken

@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from jjq import DataLoss, Forbidden, TopicDeleted
-from jjq.integration import has_bases, is_hidden, key_statement
+from jjq.base.names import is_hidden
+from jjq.config import has_bases
+from jjq.plans.key_advice import key_statement
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read.offsets import StreamPosition
 from pyspark_jjq.read.ranges import LossPolicy

@@ -13,7 +13,8 @@ from typing import Any, NamedTuple
 from pyspark.sql.datasource import InputPartition
 
 from jjq import InvalidArgument, JjqError, Slice
-from jjq.integration import Divided, short_repr
+from jjq.base.checks import short_repr
+from jjq.scans.dividing import Divided
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read import layouts, planning
 from pyspark_jjq.read.event_time.column import TimeRange

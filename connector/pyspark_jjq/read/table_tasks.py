@@ -7,7 +7,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from jjq import Slice
-from jjq.integration import Divided, Part
+from jjq.scans.dividing import Divided
+from jjq.scans.scan import Part
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read.planning import FILE_OPEN_BYTES, OBJECT_OPEN_BYTES, TASK_BYTES_MIN, cut_rows, plan_tasks
 

@@ -10,7 +10,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from jjq import DamagedSegment, DataLoss, Topic, TopicDeleted
-from jjq.integration import end_version_at, round_up_to_version, versions_after
+from jjq.scans.feed_commits import end_version_at, round_up_to_version, versions_after
 from pyspark_jjq.options.boundaries import Instant
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read.feed_ranges import ends_with_version

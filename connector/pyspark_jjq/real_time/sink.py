@@ -6,7 +6,13 @@ import pyarrow as pa
 from pyspark.sql.types import StructType
 
 from jjq import InvalidArgument, Topic, TopicDeleted
-from jjq.integration import DATABASE_BYTES, DELETED, Append, AppendingStage, across_replacements, conform, match_names
+from jjq.access.by_name import across_replacements
+from jjq.api.produce.appending_stage import AppendingStage
+from jjq.columns.casting import conform
+from jjq.columns.declared_key import DELETED
+from jjq.columns.schema import match_names
+from jjq.plans.plan import Append
+from jjq.plans.target import DATABASE_BYTES
 from pyspark_jjq.options.parse import SinkOptions
 from pyspark_jjq.stores import DriverPath, open_store, with_retries
 from pyspark_jjq.write.destination import Staging

@@ -17,7 +17,10 @@ from typing import Any
 import pyarrow as pa
 
 from jjq import InvalidArgument, SchemaMismatch, Slice, Topic, TopicDeleted
-from jjq.integration import SEALED_BATCH_BYTES, TablePart, plan_first_batch, read_parts, retry_for_new_bases, tail
+from jjq.format.sealed import SEALED_BATCH_BYTES
+from jjq.model import LogPosition, TablePart
+from jjq.scans.planning import plan_first_batch, retry_for_new_bases
+from jjq.scans.reading import read_parts
 from pyspark_jjq.options.parse import BrokerUrl, SourceOptions
 from pyspark_jjq.read import ranges
 from pyspark_jjq.read.conversion import Converter
@@ -173,11 +176,13 @@ class RealTimeSource(BaseStreamReader):
 
     def _tail(self, topic: Topic, seconds: float) -> Iterator[pa.RecordBatch]:
         """Yield records as they arrive, waiting up to `seconds`, and track the positions that they reach."""
-        positions = {p: (position.offset, position.lineage) for p, position in self._positions.items()}
+        from jjq.engine.consume.tail import tail  # a broker's clients do not load the engine
+
+        positions = {p: LogPosition(position.offset, position.lineage) for p, position in self._positions.items()}
         store = polled_store(self.options.path)
         converter = self._converter
         for partition, end, slices, batch in tail(
-            store, topic, positions, converter.columns, converter.metadata, seconds
+            store.context, topic, positions, converter.columns, converter.metadata, seconds
         ):
             self._check_columns(slices)
             self._positions |= self._sweep_end_positions

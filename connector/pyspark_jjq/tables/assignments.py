@@ -10,7 +10,7 @@ from pyspark.sql import functions as sf
 from pyspark.sql.types import StructField, StructType
 
 from jjq import InvalidArgument
-from jjq.integration import short_repr
+from jjq.base.checks import short_repr
 from pyspark_jjq.tables.sql_text import parse_name, quote_name
 
 Expression: TypeAlias = str | Column  # text is SQL

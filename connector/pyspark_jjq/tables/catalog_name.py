@@ -10,7 +10,7 @@ from pyspark.errors import AnalysisException
 from pyspark.sql import DataFrame, SparkSession
 
 from jjq import InvalidArgument
-from jjq.integration import short_repr
+from jjq.base.checks import short_repr
 from pyspark_jjq.errors import OLD_JAR
 from pyspark_jjq.registration import CATALOG_CLASS
 from pyspark_jjq.tables.sql_text import parse_name, quote_name

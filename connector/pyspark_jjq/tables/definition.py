@@ -9,7 +9,7 @@ from pyspark.sql import SparkSession
 from pyspark.sql.types import DataType, StructField, StructType
 
 from jjq import InvalidArgument
-from jjq.integration import short_repr
+from jjq.base.checks import short_repr
 from pyspark_jjq.tables.catalog_name import NO_PATHS, CatalogName
 from pyspark_jjq.tables.sql_text import column_sql, quote_name, quote_text
 

@@ -10,7 +10,7 @@ from typing import Any
 from pyspark.sql import DataFrame
 
 from jjq import InvalidArgument
-from jjq.integration import short_repr
+from jjq.base.checks import short_repr
 from pyspark_jjq.tables import results
 from pyspark_jjq.tables.catalog_name import CatalogName
 

@@ -10,7 +10,7 @@ from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as sf
 
 from jjq import InvalidArgument
-from jjq.integration import short_repr
+from jjq.base.checks import short_repr
 from pyspark_jjq.tables import maintenance, results
 from pyspark_jjq.tables.assignments import Assignments, Expression, check_assignments, check_condition
 from pyspark_jjq.tables.catalog_name import NO_PATHS, CatalogName

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 import jjq
 from jjq import InvalidArgument
+from jjq.catalog.rewinding import rewound_writers
 from pyspark_jjq.registration import register
 from pyspark_jjq.testing.checkpoint import Checkpoint
 
@@ -166,11 +167,10 @@ class Topics:
         """Run an earlier micro-batch again, with the checkpoint and the store's writers rewound to that batch."""
         from pyspark.errors import StreamingQueryException
 
-        from jjq.integration import rewound_writers
-
         checkpoint = Checkpoint(self._checkpoints / name)
+        catalog = self.store.context.catalog
         try:
-            with checkpoint.interrupted_in(batch), rewound_writers(self.store, checkpoint.query_id(), batch):
+            with checkpoint.interrupted_in(batch), rewound_writers(catalog, checkpoint.query_id(), batch):
                 writer.trigger(once=True).start().awaitTermination()
         except StreamingQueryException as error:
             if "Spark repeats only the last one" not in str(error):

@@ -11,7 +11,7 @@ from pyspark.sql import DataFrame, Row, SparkSession
 from pyspark.sql.types import DataType, StructType
 
 from jjq import InvalidArgument, SchemaMismatch, Topic
-from jjq.integration import DELETED
+from jjq.columns.declared_key import DELETED
 from pyspark_jjq.schemas import spark_field, topic_schema
 
 

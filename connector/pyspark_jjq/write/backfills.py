@@ -14,17 +14,13 @@ from itertools import dropwhile
 from typing import NamedTuple
 
 from jjq import Commit, Forbidden, InvalidArgument, JjqError, ReadPoint, StagedFile, Store, Topic
-from jjq.integration import (
-    ANY_VERSION,
-    Overwrite,
-    PartitionColumn,
-    RecordScan,
-    RowSummary,
-    WritePlan,
-    WriterBatch,
-    find_erased_period,
-    matching_values,
-)
+from jjq.history.versions import ANY_VERSION
+from jjq.plans.copies import RecordScan
+from jjq.plans.local_periods import find_erased_period
+from jjq.plans.overwrites import Overwrite
+from jjq.plans.partition_values import PartitionColumn, matching_values
+from jjq.plans.plan import WritePlan, WriterBatch
+from jjq.plans.summaries import RowSummary
 from pyspark_jjq.stores import find_topic
 from pyspark_jjq.write.partition_columns import SESSION_MODE, declaration_sql, is_dynamic, property_text
 from pyspark_jjq.write.stream_targets import find_stream_partitioning

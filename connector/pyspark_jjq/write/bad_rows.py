@@ -12,7 +12,8 @@ from typing import NamedTuple
 import pyarrow as pa
 
 from jjq import InvalidArgument, JjqError, RecordTooLarge, SchemaMismatch, TopicNotFound
-from jjq.integration import CheckingStage, visible_name
+from jjq.api.produce.checking_stage import CheckingStage
+from jjq.model import visible_name
 from pyspark_jjq.write.dead_letters import DeadLetterSource, stage_dead_letters, takes_dead_letters, topic_of_row
 from pyspark_jjq.write.destination import Destination, Staging
 

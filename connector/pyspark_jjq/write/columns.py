@@ -25,7 +25,8 @@ from pyspark.sql.types import (
 )
 
 from jjq import InvalidArgument, SchemaMismatch
-from jjq.integration import is_reserved, match_names, topic_key_statement
+from jjq.columns.schema import is_reserved, match_names
+from jjq.plans.key_advice import topic_key_statement
 from pyspark_jjq.options.parse import SinkOptions
 from pyspark_jjq.options.values import suggest_name
 

@@ -11,20 +11,14 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 
 from jjq import Forbidden, InvalidArgument, RecordTooLarge, SchemaMismatch, Store, Topic, TopicExists
-from jjq.integration import (
-    MAX_RECORD_BYTES,
-    OBJECT_HEADER,
-    POSITION_HEADER,
-    TRUNCATED_HEADER,
-    Append,
-    ChangeRows,
-    CheckingStage,
-    TargetPosition,
-    headers_array,
-    json_text,
-    jsonable,
-    python_value,
-)
+from jjq.access.objects import HEADER as OBJECT_HEADER
+from jjq.api.produce.checking_stage import CheckingStage
+from jjq.columns.headers import headers_array
+from jjq.columns.json_values import json_text, jsonable
+from jjq.columns.records import python_value
+from jjq.config import MAX_RECORD_BYTES
+from jjq.history.sink_dead_letters import POSITION_HEADER, TRUNCATED_HEADER, TargetPosition
+from jjq.plans.plan import Append, ChangeRows
 from pyspark_jjq.options.parse import SinkOptions
 from pyspark_jjq.stores import find_topic, with_retries
 from pyspark_jjq.write.destination import Destination, Staging

@@ -24,25 +24,17 @@ from jjq import (
     Topic,
     TopicNotFound,
 )
-from jjq.integration import (
-    DELETED,
-    Append,
-    ChangeRows,
-    Overwrite,
-    PartitionColumn,
-    RowSummary,
-    SummaryCollector,
-    WriteDetails,
-    WritePlan,
-    WriterBatch,
-    conform,
-    count_changes,
-    inexact_type,
-    match_names,
-    visible_name,
-    with_details,
-)
-from jjq.integration import compute as pc
+from jjq.columns import compute as pc
+from jjq.columns.casting import conform
+from jjq.columns.declared_key import DELETED, inexact_type
+from jjq.columns.schema import match_names
+from jjq.history.versions import WriteDetails
+from jjq.model import visible_name
+from jjq.plans.overwrites import Overwrite
+from jjq.plans.partition_values import PartitionColumn
+from jjq.plans.plan import Append, ChangeRows, WritePlan, WriterBatch
+from jjq.plans.summaries import RowSummary, SummaryCollector
+from jjq.plans.write_details import count_changes, with_details
 from pyspark_jjq.options.parse import SinkOptions, warn_ignored
 from pyspark_jjq.schemas import topic_schema
 from pyspark_jjq.stores import DriverPath, find_topic, open_store

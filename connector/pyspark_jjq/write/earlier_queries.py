@@ -11,7 +11,8 @@ from collections.abc import Collection
 from dataclasses import dataclass
 
 from jjq import JjqError, Store, Topic
-from jjq.integration import QueryRecord, ReadTopic, TableQuery, topics_in
+from jjq.api.writer_positions import TableQuery
+from jjq.history.queries import QueryRecord, ReadTopic, topics_in
 from pyspark_jjq.resume_tokens import start_position_in
 from pyspark_jjq.write.checkpoints import LoggedBatch
 

@@ -9,8 +9,9 @@ import pyarrow as pa
 from pyspark.sql.types import BooleanType, IntegerType, LongType, StructField, StructType
 
 from jjq import InvalidArgument, ReadPoint, Topic
-from jjq.integration import EditRecords, conform
-from jjq.integration import compute as pc
+from jjq.columns import compute as pc
+from jjq.columns.casting import conform
+from jjq.plans.edits import EditRecords
 from pyspark_jjq.options.parse import SinkOptions
 from pyspark_jjq.schemas import TIMESTAMP_TYPES
 from pyspark_jjq.stores import open_store

@@ -9,7 +9,7 @@ import uuid
 from typing import TYPE_CHECKING, NamedTuple
 
 from jjq import InvalidArgument
-from jjq.integration import WriterName
+from jjq.history.writer_names import WriterName
 
 if TYPE_CHECKING:
     from pyspark import SparkContext

@@ -9,7 +9,8 @@ from collections.abc import Iterable, Mapping, Sequence
 import pyarrow as pa
 
 from jjq import Forbidden, InvalidArgument, JjqError, Store, Topic
-from jjq.integration import PartitionColumn, property_statement, table_in_sql
+from jjq.plans.key_advice import property_statement, table_in_sql
+from jjq.plans.partition_values import PartitionColumn
 from pyspark_jjq.options.parse import SinkOptions
 from pyspark_jjq.predicate_columns import Fields, comparable_column
 from pyspark_jjq.schemas import spark_field

@@ -19,29 +19,18 @@ from jjq import (
     TopicExists,
     TopicInUse,
 )
-from jjq.integration import (
-    ALL_ROWS,
-    NEVER,
-    Change,
-    ChangeRows,
-    FirstLoad,
-    Overwrite,
-    PartitionColumn,
-    Predicate,
-    Provenance,
-    RowSummary,
-    Swap,
-    WriteDetails,
-    WritePlan,
-    WriterBatch,
-    check_losses,
-    column_paths,
-    match_names,
-    matching_values,
-    parse_where,
-    plan_overwrite,
-    rebase,
-)
+from jjq.columns.schema import match_names
+from jjq.filters.language import parse_where
+from jjq.filters.predicates import NEVER, Predicate, column_paths
+from jjq.history.versions import Change, WriteDetails
+from jjq.plans.first_loads import FirstLoad
+from jjq.plans.losses import check_losses
+from jjq.plans.overwrites import Overwrite, plan_overwrite
+from jjq.plans.partition_values import PartitionColumn, matching_values
+from jjq.plans.plan import ALL_ROWS, ChangeRows, Swap, WritePlan, WriterBatch
+from jjq.plans.provenance import Provenance
+from jjq.plans.rebasing import rebase
+from jjq.plans.summaries import RowSummary
 from pyspark_jjq import versions
 from pyspark_jjq.options.parse import SinkOptions
 from pyspark_jjq.predicate_columns import ArrowFields

@@ -12,7 +12,8 @@ from pyspark import TaskContext
 from pyspark.sql import SparkSession
 
 from jjq import InvalidArgument, JjqError, StagedFile, Store, Topic, WriterConflict
-from jjq.integration import QueryInfo, QueryRecord, RunId, WrittenTopic, topics_in, unselected_topics_in
+from jjq.history.queries import QueryInfo, QueryRecord, WrittenTopic, topics_in, unselected_topics_in
+from jjq.history.run_ids import RunId
 from pyspark_jjq.options.parse import SinkOptions
 from pyspark_jjq.resume_tokens import JobOptions, job_options_in, position_in, resume_token_in, start_position_in
 from pyspark_jjq.stores import find_topic, has_store_id, open_store

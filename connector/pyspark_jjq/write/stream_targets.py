@@ -11,7 +11,9 @@ import logging
 from typing import NamedTuple
 
 from jjq import Forbidden, InvalidArgument, JjqError, Store, Topic
-from jjq.integration import PartitionColumn, RunId, TableQuery
+from jjq.api.writer_positions import TableQuery
+from jjq.history.run_ids import RunId
+from jjq.plans.partition_values import PartitionColumn
 from pyspark_jjq.write.partition_columns import declaration_sql, is_partitioned, resolve_columns, set_property
 
 log = logging.getLogger("jjq.spark")

@@ -14,7 +14,9 @@ import pyarrow as pa
 from pyspark.sql.datasource import WriterCommitMessage
 
 from jjq import StagedFile, Store
-from jjq.integration import DATABASE_BYTES, QueryInfo, RowSummary, StageOwner, WrittenTopic
+from jjq.history.queries import QueryInfo, WrittenTopic
+from jjq.plans.summaries import RowSummary
+from jjq.plans.target import DATABASE_BYTES, StageOwner
 from pyspark_jjq.write.backfills import TaskSession
 from pyspark_jjq.write.bad_rows import stage_rows, without_bad_rows
 from pyspark_jjq.write.dead_letters import DeadLetterSource

@@ -12,8 +12,8 @@ import math
 import pyarrow as pa
 
 from jjq import Stage, StagedFile, Store, Topic
-from jjq.integration import RowSummary, SummaryCollector
-from jjq.integration import compute as pc
+from jjq.columns import compute as pc
+from jjq.plans.summaries import RowSummary, SummaryCollector
 from pyspark_jjq.write.destination import Destination, Staging
 
 

@@ -6,7 +6,10 @@ import hashlib
 from collections.abc import Callable
 
 from jjq import InvalidArgument
-from jjq.integration import StageOwner, WriterName, check_name, short_repr, visible_name
+from jjq.base.checks import short_repr
+from jjq.history.writer_names import WriterName
+from jjq.model import check_name, visible_name
+from jjq.plans.target import StageOwner
 from pyspark_jjq.options.parse import SinkOptions
 from pyspark_jjq.options.values import parse_long
 

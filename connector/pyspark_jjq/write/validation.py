@@ -15,20 +15,13 @@ from jjq import (
     StoreNotFound,
     Topic,
 )
-from jjq.integration import (
-    DELETED,
-    check_exact_key,
-    check_name,
-    check_schema,
-    conform,
-    declare_key,
-    declare_sequence,
-    describe_unknown_columns,
-    match_names,
-    merge_schemas,
-    plan_append,
-    topic_key_statement,
-)
+from jjq.columns.casting import conform
+from jjq.columns.declared_key import DELETED, check_exact_key, declare_key, declare_sequence
+from jjq.columns.evolution import merge_schemas
+from jjq.columns.schema import check_schema, describe_unknown_columns, match_names
+from jjq.model import check_name
+from jjq.plans.key_advice import topic_key_statement
+from jjq.plans.plan import plan_append
 from pyspark_jjq.options.parse import TOPIC_SETTINGS, SinkOptions
 from pyspark_jjq.schemas import check_details, topic_schema
 from pyspark_jjq.stores import DriverPath, check_new_store, find_topic, open_store

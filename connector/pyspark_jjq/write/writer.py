@@ -19,29 +19,18 @@ from pyspark.sql.datasource import DataSourceArrowWriter, WriterCommitMessage
 from pyspark.sql.types import StructType
 
 from jjq import Commit, Forbidden, InvalidArgument, JjqError, StagedFile, Store, StoreNotFound, Topic, TopicNotFound
-from jjq.integration import (
-    ALL_ROWS,
-    Append,
-    ChangeRows,
-    Overwrite,
-    Provenance,
-    QueryInfo,
-    QueryRecord,
-    RunId,
-    StageOwner,
-    Swap,
-    WriteDetails,
-    WriterBatch,
-    WriterName,
-    WrittenTopic,
-    check_may_change,
-    check_name,
-    check_user_metadata,
-    counted,
-    end_statement,
-    in_statement,
-    visible_name,
-)
+from jjq.base.checks import counted
+from jjq.history.queries import QueryInfo, QueryRecord, WrittenTopic
+from jjq.history.run_ids import RunId
+from jjq.history.versions import WriteDetails, check_user_metadata
+from jjq.history.writer_names import WriterName
+from jjq.model import check_name, visible_name
+from jjq.plans.overwrites import Overwrite
+from jjq.plans.plan import ALL_ROWS, Append, ChangeRows, Swap, WriterBatch
+from jjq.plans.preconditions import check_may_change
+from jjq.plans.provenance import Provenance
+from jjq.plans.statements import end_statement, in_statement
+from jjq.plans.target import StageOwner
 from pyspark_jjq.errors import message_first
 from pyspark_jjq.options.parse import SinkOptions, parse_sink
 from pyspark_jjq.session_tables import options_for_write

@@ -13,7 +13,7 @@ from pyspark import TaskContext, cloudpickle
 from pyspark.sql.datasource import WriterCommitMessage
 from pyspark.sql.types import StructType
 
-from jjq.integration import WriterBatch
+from jjq.plans.plan import WriterBatch
 from pyspark_jjq import DefaultSource
 from pyspark_jjq.stores import open_store
 from pyspark_jjq.write.writer import BatchWriter, StreamWriter, TaskOutput, commit_messages, store_for_stream

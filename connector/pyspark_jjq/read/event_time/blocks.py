@@ -12,7 +12,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from jjq import DataLoss, Slice, Topic, TopicDeleted
-from jjq.integration import Bounds, intersect, statistics_name
+from jjq.filters.pruning import intersect
+from jjq.format.fields import statistics_name
+from jjq.format.statistics import Bounds
 from pyspark_jjq.read.event_time.column import (
     LAST_TIME,
     NULL_TIME,

@@ -9,8 +9,12 @@ from datetime import UTC, date, datetime
 import pyarrow as pa
 
 from jjq import InvalidArgument, Topic
-from jjq.integration import Column, TopicState, filter_columns, has_bases, to_us
-from jjq.integration import compute as pc
+from jjq.access.topic_state import TopicState
+from jjq.base.clock import to_us
+from jjq.columns import compute as pc
+from jjq.config import has_bases
+from jjq.filters import columns as filter_columns
+from jjq.filters.predicates import Column
 from pyspark_jjq.options.parse import SourceOptions
 
 RECORD_TIME = "_timestamp"

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 import pyarrow as pa
 
 from jjq import JjqError, Slice, Topic
-from jjq.integration import counted
+from jjq.base.checks import counted
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read.event_time.blocks import TimeBlock, TopicTimes
 from pyspark_jjq.read.event_time.column import NULL_TIME, RECORD_TIME, WITHOUT_LIMIT, why_unordered

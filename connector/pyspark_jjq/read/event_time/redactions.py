@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from jjq import Topic
-from jjq.integration import erased_times
+from jjq.access.erased_times import erased_times
 from pyspark_jjq.read.event_time.blocks import TopicTimes
 from pyspark_jjq.read.event_time.column import NULL_TIME, TimeRange, find_column
 from pyspark_jjq.read.ranges import LossPolicy

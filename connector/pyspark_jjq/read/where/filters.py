@@ -9,7 +9,7 @@ from typing import Any
 import pyarrow as pa
 from pyspark.sql import datasource as spark
 
-from jjq.integration import NEVER, Column, Compare, IsNull, Junction, OneOf, Predicate, TextMatch
+from jjq.filters.predicates import NEVER, Column, Compare, IsNull, Junction, OneOf, Predicate, TextMatch
 from pyspark_jjq.predicate_columns import Fields, comparable_column, resolve_column
 
 # Each filter's Arrow function, and that of its negation.

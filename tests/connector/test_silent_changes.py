@@ -3,35 +3,10 @@
 import math
 
 import pandas as pd
-import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.api.features import Features
-from jjq.client.connection import Connection
 from jjq.plans.corrections import EVERY_ROW, Correction
-from pyspark_jjq.options.parse import parse_sink
-from pyspark_jjq.stores import open_store
-from tests.support.brokers import serving
-from tests.support.writers import save, sink
-
-
-@pytest.mark.slow
-def test_an_older_broker_gets_the_plain_name_of_an_application(tmp_path, monkeypatch):
-    announced, act, names = Features.from_hello, Connection.act, set()
-
-    def record(self, action, **args):
-        names.add(args.get("writer_id"))
-        return act(self, action, **args)
-
-    monkeypatch.setattr(Features, "from_hello", lambda hello: announced(hello | {"table_writers": None}))
-    monkeypatch.setattr(Connection, "act", record)
-    with serving(tmp_path / "served") as broker:
-        for version in (1, 2):
-            source = sink({"broker": broker.flight}, txnAppId="app", txnVersion=version)
-            save(source, pa.record_batch({"id": [version]}), overwrite=version == 2)
-        open_store(parse_sink(source.options).path).close()
-    assert names - {None} == {"app"}
 
 
 @pytest.mark.parametrize("sequence", [None, "n"])

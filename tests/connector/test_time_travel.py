@@ -7,7 +7,6 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.api.features import Features
 from jjq.base.clock import MINUTE_US, to_us
 from jjq.catalog import commit_times
 from jjq.server.run import Broker
@@ -56,15 +55,11 @@ def test_a_commit_counts_as_a_whole_but_seeks_use_timestamps(store, topic, inlin
 
 
 @pytest.mark.embedded
-def test_through_a_broker_and_one_that_is_too_old(store, topic, monkeypatch):
+def test_time_travel_works_through_a_broker(store, topic):
     between, broker = commit_two_rows(store), Broker(ServerSettings(store=store.path, flight_port=0, http=False))
     location = {"broker": broker.start().flight}
     try:
         assert ids(store, between, location) == [0]
-        close_stores()
-        monkeypatch.setattr(Features, "from_hello", lambda _: Features(swaps=False, versions=False))
-        with pytest.raises(jjq.InvalidArgument, match="upgrade"):
-            ids(store, between, location)
     finally:
         close_stores()
         broker.stop()

@@ -46,10 +46,8 @@ def _find(request: CatalogRequest, topic: Topic) -> str:
     return topic.name
 
 
-def _count_merged_rows(store: Store, topic: Topic, statement_id: str) -> list[int] | None:
-    """Return how many rows a statement has inserted, updated and deleted, or None if the broker stores no counts."""
-    if not store.backend.features().version_details:
-        return None
+def _count_merged_rows(_: Store, topic: Topic, statement_id: str) -> list[int]:
+    """Return how many rows a statement has inserted, updated and deleted."""
     for details in topic.version_details(statement_id=statement_id).values():
         return [details.inserted or 0, details.updated or 0, details.deleted or 0]
     return [0, 0, 0]  # it has changed nothing, or was skipped as a repeat

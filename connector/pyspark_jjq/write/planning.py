@@ -117,8 +117,6 @@ def plan_batch(options: SinkOptions, schema: StructType, overwrite: bool, statem
         return target
     # A write with a read point to a table without a key is a MERGE that only inserts.
     if not target.key:
-        if not open_store(options.path).backend.features().loads:
-            return target
         provenance = Provenance("itself", statement.read_at)
         return with_plan(target, _InsertMissing(statement.read_at, provenance, ALL_ROWS, matches_nothing=True))
     operation = "merge" if statement.is_merge else statement.operation

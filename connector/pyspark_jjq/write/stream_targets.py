@@ -10,9 +10,8 @@ import contextlib
 import logging
 from typing import NamedTuple
 
-from jjq import Forbidden, InvalidArgument, JjqError, Store, Topic
+from jjq import InvalidArgument, JjqError, Store, Topic
 from jjq.api.writer_positions import TableQuery
-from jjq.history.run_ids import RunId
 from jjq.plans.partition_values import PartitionColumn
 from pyspark_jjq.write.partition_columns import declaration_sql, is_partitioned, resolve_columns, set_property
 
@@ -50,10 +49,7 @@ class StreamPartitioning(NamedTuple):
 
 
 def find_stream_partitioning(store: Store, topic: Topic) -> StreamPartitioning:
-    if store.backend.features().table_queries:
-        queries = store.backend.writer_positions().table_queries(topic.id)
-    else:
-        queries = _queries_from_older_broker(store, topic)
+    queries = store.backend.writer_positions().table_queries(topic.id)
     columns = []
     is_unknown = _is_real_time_target(topic)
     for query in queries:
@@ -80,14 +76,3 @@ def _is_restart(query: TableQuery, earlier_query: TableQuery) -> bool:
 
 def _source_names(query: TableQuery) -> set[str]:
     return {source.name for source in query.sources or ()}
-
-
-def _queries_from_older_broker(store: Store, topic: Topic) -> list[TableQuery]:
-    """List a table's queries through a broker of 0.13.0 to 0.15.0, which needs the right to read all topics."""
-    queries = []
-    with contextlib.suppress(Forbidden):
-        for writer in store.writers():
-            if writer.query is not None and any(target.origin == topic.row.table_id for target in writer.query.targets):
-                record = RunId.parse(store.backend.last_run(writer.id)).query
-                queries.append(TableQuery.of(writer.id, writer.query_id, writer.updated_at, record))
-    return [query for query in queries if query is not None]

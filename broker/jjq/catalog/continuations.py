@@ -47,7 +47,7 @@ def stable_offsets_key(topic: TopicRow) -> MetaKey:
 
 
 def has_stable_offsets(reads: Statements | Driver, topic: TopicRow) -> bool:
-    return reads.row("meta", key=stable_offsets_key(topic)) is not None
+    return True
 
 
 def pushed_totals(tx: Statements, topic: TopicRow) -> tuple[int, int]:

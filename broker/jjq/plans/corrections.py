@@ -19,6 +19,7 @@ from jjq.errors import InvalidArgument
 from jjq.filters.language import parse_where
 from jjq.filters.pruning import Filter
 from jjq.format.projection import output_schema
+from jjq.history.continuation import CORRECT
 from jjq.history.versions import Change
 from jjq.model import StagedFile, Where
 from jjq.plans.blanks import warn_of_lost_nan
@@ -29,7 +30,7 @@ from jjq.plans.moved_offsets import check_offsets_unmoved
 from jjq.plans.new_rows import with_all_columns
 from jjq.plans.overwrites import check_may_overwrite, plan_overwrite
 from jjq.plans.partial_swap import copy_remaining
-from jjq.plans.plan import ALL_ROWS, Append, Swap, WriterBatch, correction_mode
+from jjq.plans.plan import ALL_ROWS, Append, Swap, WriterBatch
 from jjq.plans.preconditions import check_same_table, warn_of_unknown_trim
 from jjq.plans.provenance import Provenance
 from jjq.plans.repeating import (
@@ -100,7 +101,7 @@ class Correction:
         if self.topic.key:
             return self._delete_keys(where, provenance, batch)
         check_may_overwrite(self.topic, self.point, provenance)
-        mode = "overwrite" if where.predicate == ALL_ROWS else correction_mode(self.store)
+        mode = "overwrite" if where.predicate == ALL_ROWS else CORRECT
 
         plan = Swap.begin(self.store, self.topic.name, mode, provenance.read_at)
         with plan.aborting(self.store, files := list[StagedFile]()):

@@ -15,7 +15,6 @@ import pyarrow as pa
 
 from jjq.access.read_point import ReadPoint
 from jjq.access.stage import Stage
-from jjq.api.features import require
 from jjq.api.topic import Topic
 from jjq.columns import compute as pc
 from jjq.columns.evolution import convert_to_version
@@ -33,7 +32,7 @@ from jjq.plans.moved_offsets import check_selected_unmoved
 from jjq.plans.overlaps import as_overwrite
 from jjq.plans.overwrites import Overwrite, check_may_overwrite
 from jjq.plans.partial_swap import KEEP_RECORD, REMOVE_RECORD, LabelledBatch, check_no_stale_values, remaining_records
-from jjq.plans.plan import ALL_ROWS, Append, Swap, WritePlan, WriterBatch, correction_mode, skip_if_repeated
+from jjq.plans.plan import ALL_ROWS, Append, Swap, WritePlan, WriterBatch, skip_if_repeated
 from jjq.plans.preconditions import Precondition
 from jjq.plans.provenance import Provenance
 from jjq.plans.repeating import replacement_as_conflict
@@ -69,7 +68,6 @@ class EditRecords(WritePlan):
 
         Updated rows have the topic's columns and then `metadata`, of which they may change only the headers.
         """
-        require(store.backend.features().loads, "change the rows of a topic without a key")
         topic = topic_at(store, point)
         with replacement_as_conflict(topic.name):
             check_may_overwrite(topic, point, Provenance("itself"))
@@ -78,7 +76,7 @@ class EditRecords(WritePlan):
         try:
             scratch = store.draft_topic(
                 topic.name,
-                mode=CORRECT if store.backend.features().continues else "replace",
+                mode=CORRECT,
                 partitions=topic.partitions,
                 schema=pa.schema([(_OFFSET, pa.int64()), (_IS_DELETE, pa.bool_()), *numbered_fields]),
                 compression=topic.config.compression,
@@ -156,7 +154,7 @@ class EditRecords(WritePlan):
                 new_files = [file for file in files if not is_hidden(file.topic)]
                 return plan.commit(store, [*copies, *new_files], batch), rewritten
 
-        first_plan = Swap.begin(store, topic.name, correction_mode(store), self.read_at)
+        first_plan = Swap.begin(store, topic.name, CORRECT, self.read_at)
         with first_plan.aborting(store):
             labelled_plan = replace(first_plan, change=Change(self.operation, edit_count))
             commit, rewritten = labelled_plan.repeating(store, copy_and_swap)

@@ -10,10 +10,10 @@ from typing import Any, TypeVar
 import pyarrow as pa
 
 from jjq.access.read_point import ReadPoint, last_redacted
-from jjq.api.features import require
 from jjq.api.topic import Topic
 from jjq.errors import Forbidden, TopicInUse
 from jjq.filters.predicates import Predicate
+from jjq.history.continuation import CORRECT
 from jjq.model import Commit, StagedFile, is_hidden
 from jjq.plans.copies import RecordScan, filter_of
 from jjq.plans.local_periods import time_extents
@@ -29,7 +29,6 @@ from jjq.plans.plan import (
     WriterBatch,
     check_rows_match,
     commit_files,
-    correction_mode,
     skip_if_repeated,
 )
 from jjq.plans.preconditions import Precondition, check_may_change, check_same_table, may_expire, was_trimmed
@@ -112,12 +111,10 @@ def _choose_plan(
     if topic.key and not definition:
         return ChangeRows(point, where)
     brings_times = topic.config.timestamps == "broker" and not topic.key and "_timestamp" in provenance.metadata
-    may_append = where != ALL_ROWS and not brings_times and store.backend.features().loads
+    may_append = where != ALL_ROWS and not brings_times
     if may_append and not RecordScan.at_point(topic, point).has_match(filter_of(where)):
-        if provenance.source == "itself" and not store.backend.features().continues and was_trimmed(topic, point):
-            raise Precondition.NOT_TRIMMED.conflict(topic.name)
         return Overwrite(point, provenance, where, is_compacted=is_compacted(topic), matches_nothing=True)
-    mode = "overwrite" if where == ALL_ROWS or definition else correction_mode(store)
+    mode = "overwrite" if where == ALL_ROWS or definition else CORRECT
     plan = replace(Swap.begin(store, topic.name, mode, point, **definition), may_read_later=provenance.may_read_later)
     plan = replace(plan, may_rebase=_rebase_predicate(topic, provenance, where) is not None)
     return replace(
@@ -237,9 +234,8 @@ class Overwrite(WritePlan):
         self, store: WriteStore, topic: Topic, files: Sequence[StagedFile], batch: WriterBatch | None
     ) -> Commit:
         """Commit an overwrite that replaces no record, by appending its files."""
-        require(store.backend.features().loads, "commit an overwrite that only appends")
         reads_own_topic = self.rows.source == "itself"
-        removed_count = self.read_at.removed if reads_own_topic and store.backend.features().continues else None
+        removed_count = self.read_at.removed if reads_own_topic else None
 
         def commit_at(point: ReadPoint) -> Commit:
             return commit_files(store, files, batch, replace(point, removed=removed_count))

@@ -458,12 +458,6 @@ class Swap(WritePlan):
         return Commit({topic.name: ranges}, transaction=draft_commit.transaction)
 
 
-def correction_mode(store: WriteStore) -> str:
-    """Return the mode of a draft for a change of some rows. An older broker can only replace the topic."""
-    features = store.backend.features()  # a correction must be able to commit its whole copy before the swap
-    return CORRECT if features.continues and features.keeps_segments and features.keeps_ages else "overwrite"
-
-
 def plan_append(topic: Topic) -> Append | ChangeRows:
     """Plan to add rows. In a keyed topic they replace the rows of their keys, unless the topic is append-only."""
     if topic.key and is_append_only(topic):

@@ -107,7 +107,7 @@ def _next_point(
     """Return the read point at which to retry after a conflict, or None if a retry is not safe."""
     if Precondition.SAME_READERS.has_failed(error):
         return point
-    if where is None or not may_copy_again(error) or not store.backend.features().marks:
+    if where is None or not may_copy_again(error):
         return None
     with contextlib.suppress(TopicNotFound, TopicDeleted):
         old_topic = store.topic_by_id(point.topic_id)

@@ -15,7 +15,6 @@ from jjq.history.continuation import CORRECT
 from jjq.plans.target import WriteStore
 
 # The engine stores the mode HOLD for a draft with this schema, so that retention does not wait for it.
-# An older broker takes it for a correction's draft.
 HOLD = "hold"
 HOLD_SCHEMA = pa.schema({"held_for_a_load": pa.bool_()})
 
@@ -23,8 +22,7 @@ HOLD_SCHEMA = pa.schema({"held_for_a_load": pa.bool_()})
 def create_retaining_draft(store: WriteStore, name: str) -> str | None:
     """Creates an empty draft that retains the topic. Returns its name, or None if the writer may only append."""
     with contextlib.suppress(Forbidden, TopicInUse, TopicDeleted, InvalidArgument):  # the last for an ephemeral topic
-        if store.backend.features().marks:
-            return store.draft_topic(name, mode=CORRECT, partitions=1, schema=HOLD_SCHEMA).name
+        return store.draft_topic(name, mode=CORRECT, partitions=1, schema=HOLD_SCHEMA).name
     return None
 
 

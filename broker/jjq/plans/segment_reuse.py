@@ -102,8 +102,8 @@ def copy_records(
     """
     tasks = records.plan()
     target = store.topic(draft)
-    can_reuse = store.backend.features().keeps_segments and not records.reads_current_rows
-    keeps_age = keeps_age and can_reuse and store.backend.features().keeps_ages
+    can_reuse = not records.reads_current_rows
+    keeps_age = keeps_age and can_reuse
     if not keeps_age and target.config.retention_us is not None:
         _log.warning(
             "the records of topic %r are copied, so their retention starts again; `jjq topic trim` removes them earlier",

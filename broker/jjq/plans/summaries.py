@@ -62,9 +62,6 @@ class SummaryCollector:
 
     @classmethod
     def for_store(cls, store: WriteStore, max_key_bytes: int | None = None) -> SummaryCollector:
-        """Return a collector with a limit, unless an older broker needs all keys."""
-        if not store.backend.features().staged_keys:
-            return cls()
         return cls(LISTED_KEY_BYTES if max_key_bytes is None else max_key_bytes)
 
     def append(self, summary: RowSummary) -> None:

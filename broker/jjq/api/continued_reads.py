@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator, Mapping, Sequence
 
-from jjq.access.offset_translation import resume_at, translate
+from jjq.access.offset_translation import resume_at
 from jjq.api.backend import Backend
 from jjq.api.topic import Topic
 from jjq.errors import TopicDeleted
@@ -37,7 +37,7 @@ def locate_in_successor(
 ) -> tuple[Topic, dict[int, LogPosition]] | None:
     """Returns the topic that a correction has put in place of `topic`, and the matching positions in it.
 
-    Returns None if there is no such topic, or if its offsets differ and a position is before a removed row.
+    Returns None if there is no such topic.
     """
     while True:
         row = topic.successor_row()
@@ -47,15 +47,9 @@ def locate_in_successor(
         if continuation is None:
             return None
         partitions = range(len(continuation.floors)) if new_partitions else offsets
-        new_offsets = {}
-        for partition in partitions:
-            offset = offsets.get(partition, 0)
-            can_continue = (
-                row.keeps_offsets_of(topic.id) or translate(row, topic.row, partition, offset).is_past_removals
-            )
-            if not can_continue:
-                return None
-            new_offsets[partition] = resume_at(row, topic.row, partition, offset)
+        new_offsets = {
+            partition: resume_at(row, topic.row, partition, offsets.get(partition, 0)) for partition in partitions
+        }
         successor = Topic(topic._log.for_topic(row), row).stay()
         with contextlib.suppress(TopicDeleted):  # it was corrected again
             bounds = successor.offsets()

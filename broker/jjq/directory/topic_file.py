@@ -10,7 +10,6 @@ from typing import Any
 import pyarrow as pa
 
 from jjq.catalog.base import Catalog
-from jjq.catalog.continuations import has_stable_offsets
 from jjq.config import MAX_PARTITIONS, from_stored_settings, to_stored_settings
 from jjq.directory import layout
 from jjq.errors import TopicDeleted
@@ -28,7 +27,6 @@ class TopicFile:
     schemas: dict[int, pa.Schema | None]
     offset_ranges: dict[int, tuple[int, int]]
     lineages: dict[int, list[tuple[int, int]]]
-    has_stable_offsets: bool = False  # see `continuations.stable_offsets_key`
 
 
 def path_of(store: Path, topic_id: str) -> Path:
@@ -43,8 +41,10 @@ def write(store: Path, catalog: Catalog, row: TopicRow, *, deleted: bool = False
 def differs(store: Path, catalog: Catalog, row: TopicRow) -> bool:
     """Whether the file is out of date. End offsets are ignored, because they change constantly."""
     saved_body = layout.read_json(path_of(store, row.id))
-    current_body = _build_body(catalog, row, False)
-    return saved_body is None or _without_end_offsets(saved_body) != _without_end_offsets(current_body)
+    if saved_body is None:
+        return True
+    saved_body.pop("keeps_offsets", None)  # releases up to 0.17.0 wrote it
+    return _without_end_offsets(saved_body) != _without_end_offsets(_build_body(catalog, row, False))
 
 
 def for_archive(catalog: Catalog, row: TopicRow, extra_fields: dict[str, Any]) -> bytes:
@@ -81,7 +81,6 @@ def _build_body(catalog: Catalog, row: TopicRow, deleted: bool) -> dict[str, Any
         "schema_version": row.schema_version,
         "created_at": row.created_at,
         "deleted": deleted,
-        **({"keeps_offsets": True} if has_stable_offsets(catalog.driver, row) else {}),
         "offsets": offsets,
         "lineages": {
             str(partition): [list(lineage) for lineage in history] for partition, history in lineages.items() if history
@@ -120,7 +119,7 @@ def read(store: Path, topic_id: str) -> TopicFile | None:
             int(partition): [(int(number), int(start)) for number, start in history]
             for partition, history in body.get("lineages", {}).items()
         }
-        return TopicFile(row, bool(body["deleted"]), schemas, offset_ranges, lineages, bool(body.get("keeps_offsets")))
+        return TopicFile(row, bool(body["deleted"]), schemas, offset_ranges, lineages)
     except (KeyError, TypeError, ValueError, IndexError, AttributeError, pa.ArrowException):
         return None
 

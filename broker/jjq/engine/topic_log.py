@@ -240,9 +240,6 @@ class EngineTopicLog(TopicLog):
     def note_backdated(self, offset_ranges: Sequence[BackdatedRange], if_carried: bool) -> None:
         backdated.record_ranges(self._context, self._id, offset_ranges, if_carried)
 
-    def keep_offsets(self, row: TopicRow) -> None:
-        correction_drafts.require_stable_offsets(self._context, [row])
-
     def set_following(self, subscriber: str, follows: bool) -> None:
         self._context.check_open(write=True)
         subscriber_moves.set_switching(self._context.catalog, self._id, subscriber, follows)

@@ -70,9 +70,9 @@ class TableSource(TopicState):
         return handle
 
     def successor_row(self) -> TopicRow | None:
-        """The current topic of this name, if only corrections lie between the two."""
+        """The current topic of this name, if only corrections lie between the two and it keeps this one's offsets."""
         row = self._log.current_row()
-        return row if row and row.continues(self._row) else None
+        return row if row and row.continues(self._row) and row.keeps_offsets_of(self.id) else None
 
     def _channels_log(self) -> TopicLog:
         """Returns the log that has the topic's channels and their pause, which a correction moves to the successor.
@@ -82,15 +82,10 @@ class TableSource(TopicState):
         return self._log.for_topic(row) if (row := self.successor_row()) else self._log
 
     def _move_to_successor(self) -> None:
-        """Switches this handle to the topic that a correction has put in place of its own, if there is one.
-
-        A consumer's handle does not switch if the successor has renumbered the records.
-        """
+        """Switches this handle to the topic that a correction has put in place of its own, if there is one."""
         log = self._log
         old_row = self._row
         if (row := self.successor_row()) is None:
-            return
-        if self._switches == "to consume" and row.numbered_by != old_row.numbered_by:
             return
         successor = copy.copy(self)
         successor._log = log.for_topic(row)
@@ -126,14 +121,7 @@ class TableSource(TopicState):
                     )
 
     def _check_start(self, start: Any, partitions: Sequence[int] | None = None) -> None:
-        """Checks the start offsets of a read against the topic's corrections.
-
-        Raises TopicDeleted if an offset meant another record before this handle switched to a successor. If the
-        corrections kept offsets stable, it only warns that records may repeat.
-        """
-        if self._first_row is not None and not self._row.keeps_offsets_of(self._first_row.id):
-            self._check_offsets(start, partitions=partitions)
-            return
+        """Warns if a read starts before rows that a correction removed, so that records may repeat."""
         continuation = self._row.swap.continuation
         if continuation and (continuation.kept or continuation.lowest):
             if partitions is None:
@@ -190,9 +178,7 @@ class TableSource(TopicState):
                 result = call()
             except JjqError as error:
                 if isinstance(error, TopicDeleted) and (
-                    may_switch
-                    or self._switches == "to consume"
-                    or (switch_if_stable and self._successor_has_stable_offsets())
+                    may_switch or self._switches == "to consume" or switch_if_stable
                 ):
                     self._switch(log)
                 if self._log is log:
@@ -208,9 +194,6 @@ class TableSource(TopicState):
             result = plan()
             if self.partitions == count:
                 return result
-
-    def _successor_has_stable_offsets(self) -> bool:
-        return (row := self.successor_row()) is not None and row.keeps_offsets_of(self.id)
 
     def _metadata_of(self, metadata: Sequence[str] | None) -> tuple[str, ...]:
         metadata = unwrap_column(metadata, "metadata must be a list of names")

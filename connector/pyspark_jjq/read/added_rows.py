@@ -1,4 +1,8 @@
-"""Finds the new rows of an overwrite that removed nothing, but copied the topic to sort them in by `_timestamp`."""
+"""Finds the new rows of an overwrite that removed nothing, but still replaced the topic.
+
+The new rows follow the old end offsets. Releases up to 0.17.0 could instead renumber the records and sort the new rows
+among them by `_timestamp`. A checkpoint may be from before such an overwrite, so the timestamps are then compared.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
 """The option skipChangeCommits: a stream finishes a replaced topic, and continues where the correction left the new one.
 
-The table's versions say where that is. A revert brings back a topic with its offsets, so a position also has a version.
+The table's versions say where that is. A position also has a version, because a revert by a release up to 0.17.0
+could bring back a topic with its ID and offsets.
 
-The stream makes its topics keep their offsets. If a replaced topic is gone, it reads that topic's stretch from a successor.
+If a replaced topic is gone, the stream reads that topic's stretch from a successor.
 Its position then has the successor's ID and offsets, but still the version of that stretch.
 """
 
@@ -159,7 +160,6 @@ class SkippedCorrections:
         self.entry_positions: dict[str, TopicPositions] = {}  # by name, where the stream enters the last `unread_views`
         self.unfinished_ids: set[str] = set()  # the IDs of those topics that come before their goal
         self._reported_end_positions: dict[str, TopicPositions] = {}  # by name, see `offsets_to_report`
-        self._stable_offset_ids: set[str] = set()  # topic IDs
         self._caught_up_by_name: dict[str, _CaughtUp] = {}  # by name
         if options.skip_change_commits and any(topic.key for topic in topics):
             raise InvalidArgument(
@@ -171,19 +171,6 @@ class SkippedCorrections:
             raise InvalidArgument(
                 f"a change feed would miss changes with {_OPTION}; remove the option. {FEED_NEEDS_KEY}", option=_OPTION
             )
-        if options.skip_change_commits:
-            for topic in topics:
-                self._require_stable_offsets(topic.id)
-
-    def _require_stable_offsets(self, topic_id: str) -> None:
-        """Give a topic stable offsets, once, so that its corrections keep them."""
-        if topic_id in self._stable_offset_ids:
-            return
-        topic = find_retained_topic(self._options.path, topic_id)
-        if topic:
-            with contextlib.suppress(TopicDeleted):  # the next trigger does this for its successor
-                topic.keep_offsets()
-                self._stable_offset_ids.add(topic_id)
 
     def offsets_to_report(self, polled_end_offsets: StreamOffsets) -> StreamOffsets:
         """Return the end offsets to report. While a replaced topic is read, its offsets count all unread records."""
@@ -257,8 +244,6 @@ class SkippedCorrections:
         self._reported_end_positions = {}
         if not self._options.skip_change_commits:
             return views
-        for view in current_views.values():
-            self._require_stable_offsets(view.id)
         for name, saved_topic in start.topics.items():
             if name not in views or saved_topic.is_gone:
                 continue

@@ -49,7 +49,6 @@ class RecoveredTopic:
     offset_ranges: dict[int, tuple[int, int]] = field(default_factory=dict)
     lineages: dict[int, list[tuple[int, int]]] = field(default_factory=dict)
     has_inferred_schemas: bool = False  # they come from data files, so their version numbers are new
-    has_stable_offsets: bool = False  # see `continuations.stable_offsets_key`
 
 
 def build_chain(candidates: Sequence[Candidate], start: int, exists: Callable[[Candidate], bool]) -> list[Candidate]:

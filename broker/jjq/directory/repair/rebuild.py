@@ -15,7 +15,6 @@ import pyarrow as pa
 
 from jjq.base.clock import now_us
 from jjq.catalog.base import Catalog
-from jjq.catalog.continuations import has_stable_offsets, stable_offsets_key
 from jjq.catalog.rows import PartitionRow
 from jjq.catalog.versions import REPAIR_LINEAGES
 from jjq.columns.evolution import extends_schema, merge_schemas
@@ -127,15 +126,7 @@ class CatalogRebuild:
     def _recover_topic(self, directory: Path, file: topic_file.TopicFile | None) -> RecoveredTopic | None:
         """Recovers a topic's metadata from its topic file, older catalogs or, failing those, its data files."""
         topic = (
-            None
-            if file is None
-            else RecoveredTopic(
-                file.row,
-                dict(file.schemas),
-                file.offset_ranges,
-                file.lineages,
-                has_stable_offsets=file.has_stable_offsets,
-            )
+            None if file is None else RecoveredTopic(file.row, dict(file.schemas), file.offset_ranges, file.lineages)
         )
         partitions = layout.partition_directories(directory)
         # A recently added partition may appear only in the newest source, or only as a directory with segments.
@@ -517,17 +508,12 @@ class CatalogRebuild:
             restore_writer(catalog, writer, batches[writer.id])
 
     def _restore_consumers(self, catalog: Catalog) -> None:
-        """Copies views, consumers and the tables' stable-offset flags from the older catalogs and topic files."""
+        """Copies views and consumers from the newest of the older catalogs."""
         for older_catalog in self._older_catalogs[:1]:
             for key, definition in older_catalog.driver.rows("view_entries"):
                 if catalog.topic(key.partition(" ")[2]) is None:  # a topic may have taken the name since
                     catalog.set_meta(key, definition)
             self._report.notes += restore_consumers(older_catalog, catalog)
-        for topic in self._topics.values():
-            if topic.has_stable_offsets or any(
-                has_stable_offsets(older_catalog.driver, topic.row) for older_catalog in self._older_catalogs
-            ):
-                catalog.set_meta(stable_offsets_key(topic.row), "1")
 
 
 def _has_staging_marker(path: Path) -> bool:

@@ -33,7 +33,6 @@ from jjq.server.operations.internals import (
     WaitingRead,
     batches_of,
     internals,
-    stabilize_offsets,
     store_time_us,
 )
 from jjq.server.operations.internals import read as read_partitions
@@ -235,7 +234,6 @@ class _PendingFetch:
         with self._reporting_errors(*self._open_cursors()):
             shared_topics = state.topics(cursor.topic_name for cursor in self._open_cursors())
             topics = {name: _pin_topic(topic) for name, topic in shared_topics.items()}
-            stabilize_offsets(state.store, topics.values())
             for cursor in self._open_cursors():
                 with self._reporting_errors(cursor):
                     read_requests.append(self._plan_read(cursor, topics))
@@ -259,7 +257,7 @@ class _PendingFetch:
         if cursor.partition >= topic.partitions:
             # The cached handle may be from before partitions were added, so open the topic again.
             self._client.state.forget_topic(cursor.topic_name)
-            (topic := _pin_topic(self._client.state.topic(cursor.topic_name))).keep_offsets()
+            topic = _pin_topic(self._client.state.topic(cursor.topic_name))
         check_partition(cursor.partition, range(topic.partitions))
         self._switch_to_successor(cursor, topic)
         last_fetch = self._served_position(cursor)
@@ -284,8 +282,7 @@ class _PendingFetch:
             continuation = topic.row.swap.continuation
             if not continuation or cursor.partition >= len(continuation.starts):
                 return
-            # A correction that keeps offsets stable moves records only to higher offsets, so a client of the same table
-            # can continue without skipping records.
+            # A replacement follows the old end, so a client of the same table can continue without skipping records.
             is_same_table = bool(continuation.lowest) and last_fetch.row.table_id == topic.row.table_id
             if not is_same_table and cursor.offset > continuation.starts[cursor.partition]:
                 return

@@ -63,7 +63,6 @@ def delete_records(client: Client, request: Request) -> Reply:
 
 
 def _trim_partitions(topic: Topic, requests: Sequence[Any], replies: Sequence[Reply]) -> None:
-    topic.keep_offsets()
     end_offsets = {offsets.partition: offsets.end for offsets in topic.offsets()}
     trim_offsets = {}
     for request, reply in zip(requests, replies, strict=True):

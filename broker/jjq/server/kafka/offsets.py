@@ -52,7 +52,8 @@ class PartitionLookup:
 
     def _load_offsets(self, names: list[str]) -> None:
         if names:
-            self._offsets |= self._client.state.stable_offsets(names)
+            self._client.state.topics(names)  # caches the handles for `find` with one query
+            self._offsets |= self._client.state.store.offsets(names)
 
     def _try_for_topic(self, name: str, call: Callable[..., object], *arguments: object) -> bool:
         try:

@@ -16,7 +16,7 @@ from jjq.api.topic import Topic
 from jjq.base.urls import is_loopback
 from jjq.errors import Forbidden, JjqError, Unauthorized
 from jjq.format.sequences import ProducerSequence
-from jjq.model import TopicOffsets, TopicRow
+from jjq.model import TopicRow
 from jjq.server.auth.guard import ANY, Caller, Guard
 from jjq.server.counters import RequestCounters
 from jjq.server.kafka.codes import Code, KafkaError, code_of
@@ -31,7 +31,6 @@ from jjq.server.operations.internals import (
     internals,
     lock_address,
     owner_of,
-    stabilize_offsets,
     transactions_of,
 )
 from jjq.server.operations.redaction import without_paths
@@ -166,23 +165,6 @@ class ServerState:
     def topics(self, names: Iterable[str]) -> dict[str, Topic]:
         """Recent handles for those of the topics that exist."""
         return self._topics.get_all(names, internals(self.store).topics_named)
-
-    def stable_offsets(self, names: list[str]) -> dict[str, TopicOffsets]:
-        """Mark the topics so that no correction renumbers their records, and then return their offsets.
-
-        Clients store these offsets. If a topic is replaced between the two steps, both are repeated.
-        """
-        stable_ids = set[str]()
-        while True:
-            stabilize_offsets(self.store, topics := self.topics(names).values())
-            stable_ids.update(topic.id for topic in topics)
-            offsets_by_topic = self.store.offsets(names)
-            if not (replacements := [offsets for offsets in offsets_by_topic.values() if offsets.id not in stable_ids]):
-                return offsets_by_topic
-            for offsets in replacements:
-                self.forget_topic(offsets.name)
-                # The next pass opens the replacement and marks it.
-                stable_ids.add(offsets.id)
 
     def forget_if_replaced(self, name: str, topic_id: str, created_at: int) -> None:
         """Drop the handle of an earlier topic with this name, which can still be read if it was replaced."""

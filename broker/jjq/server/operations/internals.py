@@ -44,7 +44,6 @@ from jjq.engine.pipes.admin import EnginePipes
 from jjq.engine.read import PartitionRead, PartitionRequest, ReadLoss, WaitingRead, batches_of, read, rewind_loss
 from jjq.engine.redaction_state import RedactionWatch
 from jjq.engine.stats import save_small_batches
-from jjq.engine.swaps.correction_drafts import require_stable_offsets
 from jjq.engine.topic_log import context_of, log_reader
 from jjq.engine.transactions.chunks import SpilledChunk
 from jjq.engine.transactions.pending_transactions import PendingTransactions, StaleGeneration, StaleSpill
@@ -125,7 +124,6 @@ __all__ = [
     "read_matching",
     "report_small_batches",
     "rewind_loss",
-    "stabilize_offsets",
     "store_failovers",
     "store_time_us",
     "tail_caches_of",
@@ -335,11 +333,6 @@ def statement_stage(store: Store, owner: tuple[str, int] | None, inline_bytes: i
 def remove_statement_files(store: Store, statement_id: str, topic_ids: Sequence[str]) -> None:
     """End a statement, and remove its uncommitted files from these topics."""
     store.backend.end_statement(statement_id, topic_ids)
-
-
-def stabilize_offsets(store: Store, topics: Iterable[Topic]) -> None:
-    """Make the offsets of many topics stable at once, so that no correction renumbers them."""
-    require_stable_offsets(store.context, (topic.row for topic in topics))
 
 
 def report_small_batches(store: Store, rates: Mapping[str, int]) -> None:

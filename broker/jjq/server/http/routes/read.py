@@ -100,8 +100,7 @@ async def read_records(request: Request) -> Any:
 async def _next_page(request: Request) -> tuple[list[Record], str]:
     """Wait for a page of records, and return them with the cursor after them.
 
-    If a correction replaces the topic meanwhile, the wait continues in the new topic, provided that the offsets are
-    unchanged or the page starts at `earliest`.
+    If a correction replaces the topic meanwhile, the wait continues in the new topic.
     """
     arguments = request.arguments
     start = arguments["start"] or "earliest"
@@ -113,11 +112,9 @@ async def _next_page(request: Request) -> tuple[list[Record], str]:
             records = await long_poll(request, topic, poll, deadline - time.monotonic())
             return records, format_cursor({topic.id: fetcher.positions()})
         except TopicDeleted:
-            successor = await request.run(topic.successor_row)
-            if successor is not None and successor.keeps_offsets_of(topic.id):
-                start = format_cursor({topic.id: fetcher.positions()})
-            elif successor is None or start != "earliest":
+            if await request.run(topic.successor_row) is None:
                 raise
+            start = format_cursor({topic.id: fetcher.positions()})
 
 
 async def _to_json(request: Request, records: Sequence[Record]) -> list[dict[str, Any]]:

@@ -214,9 +214,6 @@ class TopicLog(DefinitionSource, Protocol):
         With `if_carried`, a partition's range applies only if the swap carries over records, which go before it.
         """
 
-    def keep_offsets(self, row: TopicRow) -> None:
-        """See `Topic.keep_offsets`."""
-
     def set_following(self, subscriber: str, follows: bool) -> None:
         """Lets a replacement move a subscriber to the new topic, instead of raising TopicInUse."""
 

@@ -88,7 +88,7 @@ class _ReadPlan(NamedTuple):
 class Topic(HidesInternals, TableSource, PushTarget):
     """A thread-safe handle for one topic. It is bound to the topic's `id`, not to a name that may be reused.
 
-    After a correction of some rows, its next push or read of the whole topic moves it to the corrected topic.
+    After a correction of some rows, its next push or read moves it to the corrected topic.
     """
 
     _internal = frozenset({
@@ -97,7 +97,7 @@ class Topic(HidesInternals, TableSource, PushTarget):
         "plain", "past_state", "plan_read", "push_chosen", "read_table", "reader", "refresh_before_rounding",
         "retry_schema", "row", "select", "sized_snapshots", "snapshot_outlines", "stamps", "table_snapshots",
         "uses_snapshots", "read_latest", "table_parts", "pinned", "set_following",
-        "follow", "refresh_for_write", "stay", "successor_row", "begin_copy", "keep_offsets",
+        "follow", "refresh_for_write", "stay", "successor_row", "begin_copy",
         "feed_versions", "visible_ends", "note_backdated", "version_details", "check_delay",
     })  # fmt: skip
 
@@ -473,9 +473,7 @@ class Topic(HidesInternals, TableSource, PushTarget):
             self._check_ranges(scan.start, scan.end, scan.partitions)
             return run(scan)
 
-        has_named_range = isinstance(scan.start, str) and isinstance(scan.end, str)
-        is_whole = has_named_range and (scan.start, scan.end) == ("earliest", "latest")
-        return self._on_one_topic(check_and_run, may_switch=is_whole, switch_if_stable=True)
+        return self._on_one_topic(check_and_run, may_switch=True)
 
     def _read(self, scan: Scan) -> pa.RecordBatchReader:
         if _is_unfiltered(scan):
@@ -537,10 +535,6 @@ class Topic(HidesInternals, TableSource, PushTarget):
 
     def note_backdated(self, spans: Sequence[BackdatedRange], if_carried: bool = False) -> None:
         self._log.note_backdated(spans, if_carried)
-
-    def keep_offsets(self) -> None:
-        """Durably marks the table, so that its corrections keep the offsets. It does nothing in a read-only store."""
-        self._log.keep_offsets(self.row)
 
     def set_following(self, subscriber: str, follows: bool) -> None:
         if follows or self._log.has_versions():

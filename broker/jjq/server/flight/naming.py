@@ -131,12 +131,6 @@ def version_details(call: FlightCall, topic_id: Any, oldest: Any = 0, statement_
 
 
 @action
-def keep_offsets(call: FlightCall, topic_id: Any) -> None:
-    """Make corrections keep a topic's offsets, for a reader that holds its own."""
-    call.topic("read", topic_id).keep_offsets()
-
-
-@action
 def set_following(call: FlightCall, topic_id: Any, subscriber: Any, follows: Any) -> None:
     """Let a replacement move a subscriber to the new topic, or undo that."""
     call.topic("subscriber.use", topic_id).set_following(

@@ -368,7 +368,7 @@ def _check_write_at(past_state: PastTable[Topic], time_us: int) -> None:
             ),
             None,
         )
-        if topic._log.has_feed_versions() and (version is None or (version.is_push and version.time != time_us)):
+        if version is None or (version.is_push and version.time != time_us):
             raise InvalidArgument(
                 f"records were pushed to topic {topic.name!r} at exactly {format_iso(time_us)}; restore to {format_iso(time_us - 1)} "
                 f"to undo that push, or to {format_iso(time_us + 1)} to keep it",

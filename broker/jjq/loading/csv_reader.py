@@ -155,8 +155,6 @@ class CsvReader:
         """The columns that the header names. The others appear only in blocks where they have values."""
         return [name for index, name in self.names.items() if index not in self._unnamed_indexes]
 
-    named = named_columns  # for copies of the example jobs of 0.2.0
-
     def blocks(self) -> Iterator[CsvBlock]:
         """Yield the rows in blocks.
 

@@ -25,21 +25,9 @@ SELECT substr(id, 1, 16) || substr(:new, 1, 16), hash, :new, -1, -2, created_at 
 WHERE topic_id = :old AND partition = -1
 
 -- name: copy_producer_batches
--- A batch's offset can precede removed records. It stays in order and at 0 or above, if the partition has room for it.
--- SQLite 3.24 has no window functions. Counting is cheap, because only the last few batches of a producer are kept.
 INSERT INTO producer_batches
-SELECT :new, partition, producer, epoch, sequence, row_count,
-CASE WHEN base - :shift > earlier THEN base - :shift ELSE earlier END, stamp, appended_at FROM (
-SELECT b.*, CASE WHEN older < room THEN older ELSE room END AS earlier FROM (
-SELECT a.*,
-(SELECT count(*) FROM producer_batches o
-WHERE o.topic_id = a.topic_id AND o.partition = a.partition AND o.producer = a.producer AND o.base < a.base) AS older,
-:end_offset - (SELECT count(*) FROM producer_batches o
-WHERE o.topic_id = a.topic_id AND o.partition = a.partition AND o.producer = a.producer AND o.base >= a.base) AS room
-FROM producer_batches a WHERE topic_id = :old AND partition = :partition) b WHERE room >= 0) c
-
--- name: sequenced_in_topic
-SELECT DISTINCT partition FROM producer_batches WHERE topic_id = :topic_id
+SELECT :new, partition, producer, epoch, sequence, row_count, base, stamp, appended_at FROM producer_batches
+WHERE topic_id = :old
 
 -- name: move_subscribers
 UPDATE subscribers SET topic_id = :new WHERE topic_id = :old
@@ -66,10 +54,6 @@ WHERE length(pipe_id) = 65 AND substr(pipe_id, 1, 32) = :topic_id AND substr(pip
 -- name: revival_positions
 SELECT id, name, dead_next FROM channels WHERE dead_topic_id = :topic_id
 
--- name: dead_letter_topics
-SELECT c.id, t.id, CASE WHEN c.dead_topic_id = t.id THEN c.dead_next ELSE 0 END
-FROM channels c JOIN topics t ON t.name = c.dead_letter WHERE c.topic_id = :topic_id
-
 -- name: offsets_in_topic
 SELECT topic_id, partition, 'group', group_name, next_offset, NULL FROM group_offsets
 WHERE topic_id = :topic_id AND next_offset >= 0
@@ -81,9 +65,6 @@ ON CONFLICT (key) DO UPDATE SET value = excluded.value
 
 -- name: is_upload_discarded
 SELECT 1 FROM uploads WHERE key = :key AND state = 'dead'
-
--- name: marks
-SELECT key FROM meta WHERE key LIKE 'keeps offsets %'
 
 -- name: first_held_jobs
 SELECT name, partition, MIN(start_offset), is_in_flight FROM (

@@ -7,18 +7,23 @@ import uuid
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from jjq.catalog.meta_keys import Meta, MetaKey
 from jjq.catalog.pipes import PipeProgress, PipeRow
 from jjq.catalog.rows import Driver, Statements, topic_row
 from jjq.errors import TopicInUse
 from jjq.history.continuation import CopiedPartition
 from jjq.history.swap_record import SwapRecord
-from jjq.model import DRAFT_PREFIX, SWAP, PartitionOffsets, TopicRow, visible_name
+from jjq.model import DRAFT_PREFIX, SWAP, TopicRow, visible_name
 
-_MOVES = ("copy_pause", "copy_topic_meta", "copy_unplaced_references", "move_pipes", "copy_routes_to_target")
+_WRITER_MOVES = (
+    "copy_pause",
+    "copy_topic_meta",
+    "copy_unplaced_references",
+    "move_pipes",
+    "copy_routes_to_target",
+    "copy_producer_batches",
+)
 _CONSUMER_MOVES = ("move_subscribers", "move_channels", "move_group_offsets", "move_held_offsets")
-# Set in a channel's `dead_next` from a correction until its dead letters are revived. Release 0.9.0 would not recognise
-# them, and would mark them as revived. With this bit, it finds the position past the end and changes nothing.
+# Releases up to 0.17.0 set this bit in a channel's `dead_next` after a correction. Readers must clear it.
 REVIVAL_GUARD = 1 << 62
 
 
@@ -36,14 +41,6 @@ def successor(reads: Statements | Driver, topic_id: str, name: str | None = None
         return None
     topic = topic_row(row)
     return topic if topic.continues(topic_id) else None
-
-
-def stable_offsets_key(topic: TopicRow) -> MetaKey:
-    """Returns the key in `meta` that gives a table stable offsets.
-
-    A table has that entry once it has had a reader that stores its own positions.
-    """
-    return Meta.STABLE_OFFSETS.key(topic.table_id)
 
 
 def has_stable_offsets(reads: Statements | Driver, topic: TopicRow) -> bool:
@@ -65,7 +62,7 @@ def numbered_by(topic_id: str, config: str) -> str:
 def new_consumer_id(*, needs_handover: bool = False) -> str:
     """The ID of a channel's consumer, in the form of a UUID whose version digit tells its kind.
 
-    The digit is 8, or 9 if the consumer needs a handover. Releases that cannot switch to a successor use 4.
+    The digit is 8, or 9 if the consumer needs a handover.
     """
     digits = uuid.uuid4().hex
     return f"{digits[:12]}{9 if needs_handover else 8}{digits[13:]}"
@@ -74,10 +71,6 @@ def new_consumer_id(*, needs_handover: bool = False) -> str:
 def needs_handover(consumer_id: str) -> bool:
     """Whether it is a remote worker of an ordered channel, which can start jobs just after its broker has ended."""
     return consumer_id[12:13] == "9"
-
-
-def can_switch(consumer_id: str) -> bool:
-    return consumer_id[12:13] != "4"
 
 
 class ConsumerPosition(NamedTuple):
@@ -109,40 +102,25 @@ def unfinished_jobs(reads: Statements | Driver, topic: TopicRow, floors: Sequenc
     return job_states
 
 
-def move_writers(tx: Statements, old_topic: TopicRow, new_topic: TopicRow, offsets: Sequence[PartitionOffsets]) -> None:
+def move_writers(tx: Statements, old_topic: TopicRow, new_topic: TopicRow) -> None:
     """Transfers a corrected topic's pipes, producer sequences and related write state to its successor."""
-    continuation = new_topic.swap.continuation
-    assert continuation is not None
-    ids = {"old": old_topic.id, "new": new_topic.id}
-    for statement in _MOVES:
-        tx.run(statement, **ids)
-    parameters = [
-        ids | {"partition": partition, "shift": continuation.shifts[partition], "end_offset": offsets[partition].end}
-        for (partition,) in tx.rows("sequenced_in_topic", topic_id=old_topic.id)
-    ]
-    tx.run_many("copy_producer_batches", parameters)
+    for statement in _WRITER_MOVES:
+        tx.run(statement, old=old_topic.id, new=new_topic.id)
 
 
 def move_consumers(
     tx: Statements, old_topic: TopicRow, new_topic: TopicRow, mappings: Sequence[CopiedPartition]
 ) -> None:
-    """Moves a corrected topic's subscribers, channels and groups to a successor that has the same offsets.
+    """Moves a corrected topic's subscribers, channels and groups to its successor.
 
     It also moves the positions up to which dead letters have been revived or retried.
     """
     for statement in _CONSUMER_MOVES:
         tx.run(statement, old=old_topic.id, new=new_topic.id)
-    for channel_id, dead_id, dead_next in tx.rows("dead_letter_topics", topic_id=new_topic.id):
-        tx.run("set_channel_dead", channel_id=channel_id, dead_topic_id=dead_id, dead_next=dead_next | REVIVAL_GUARD)
     for channel_id, name, dead_next in tx.rows("revival_positions", topic_id=old_topic.id):
         if (new_offset := _translate_offset(mappings[0], offset := dead_next & ~REVIVAL_GUARD)) is None:
             raise _straddled_position_error(old_topic, f"channel {name!r}", offset)
-        tx.run(
-            "set_channel_dead",
-            channel_id=channel_id,
-            dead_topic_id=new_topic.id,
-            dead_next=dead_next - offset + new_offset,
-        )
+        tx.run("set_channel_dead", channel_id=channel_id, dead_topic_id=new_topic.id, dead_next=new_offset)
     for route, partition, offset, *other_fields in tx.rows("routes_from_source", topic_id=old_topic.id):
         if (new_offset := _translate_offset(mappings[partition], offset)) is None:
             pipes = (PipeRow(*row) for row in tx.rows("pipes"))

@@ -3,21 +3,21 @@
 A correction replaces a topic with a copy, its *successor*. A *series* is a topic and its successors, up to a replacement,
 revert or rename. Offsets have no gaps, so removing records moves others. Here, a correction removes `c` and `e`:
 
-    offset                    0  1  2  3  4  5  6
-    before                    a  b  c  d  e  f  g      first_removed = 2, floor = 5
-    it keeps the offsets            a  b  d  f  g      start = 2, shift = 0, early_shift = -2
-    it numbers from 0 again   a  b  d  f  g            start = 0, shift = 2, early_shift = 0
+    offset   0  1  2  3  4  5  6
+    before   a  b  c  d  e  f  g      first_removed = 2, floor = 5
+    after          a  b  d  f  g      start = 2, early_shift = -2
 
-A topic keeps its offsets if it has consumers, or readers that hold their own positions. Records then only move up, which
-gives the invariant: **while a topic keeps its offsets, reading on from any position skips nothing.** In the example:
+Records only move up, which gives the invariant: **reading on from any position skips nothing.** In the example:
 
     position   goes on at
     5 to 7     the same offset, which is exact
     3 or 4     the same offset, which repeats `b` or `d`
     0 to 2     2 higher, which is exact. If it is not known to be from before the correction, at the start instead
 
-A `Continuation` is stored with its topic, and other releases read and write it. Every new field needs a default that is
-right for a correction by a release without that field.
+Releases up to 0.17.0 could also *renumber* a topic, so that it began at 0 again. The example then had `shift = 2` and
+`early_shift = 0`. Positions from before such a correction are still translated.
+
+A `Continuation` is stored with its topic, so every new field needs a default that is right for the corrections without it.
 """
 
 from __future__ import annotations
@@ -54,8 +54,7 @@ class TranslatedPosition(NamedTuple):
 class Continuation(NamedTuple):
     """How a topic's offsets relate to those of the topics that it continues. It is stored in the topic's `SwapRecord`.
 
-    The fields from `starts` to `piped_floors` have an entry for each partition. A new row that is sorted among the old
-    ones moves them too, so the floors and `first_removed` treat its position like that of a removed record.
+    The fields from `starts` to `piped_floors`, and the last four, have an entry for each partition.
     """
 
     since: int  # when the first topic of the series got its name
@@ -64,13 +63,9 @@ class Continuation(NamedTuple):
     kept: int  # the number of corrections since that topic
     starts: Sequence[int]  # its first offsets at the swap
     floors: Sequence[int]  # the previous topic's offset after the last removed record
-    shifts: Sequence[int]  # how much lower the offsets from there on are in this topic
     highest_floors: Sequence[int]  # of all corrections since `numbered_by`
-    total_shifts: Sequence[int] = ()  # the sum of `shifts` in the series
-    series_floors: Sequence[int] = ()  # this topic's offset after the last record that the series has removed
     first_removed: Sequence[int] = ()  # the previous topic's offset of the first removed record
     early_shifts: Sequence[int] = ()  # how much lower the offsets up to there are, at most
-    inserted: Sequence[int] = ()  # how many rows the series has sorted among older ones, at most
     lowest: Sequence[int] = ()  # a position from here up to the start has lost no record, because those only moved up
     piped_floors: Sequence[int] = ()  # a lower offset that a pipe has stored in a row may now name another record
     earlier_removals: Sequence[
@@ -81,6 +76,11 @@ class Continuation(NamedTuple):
     last_id: str = ""  # this topic's ID, if `successor_id` gave it
     originals: Sequence[str] = ()  # the IDs of the topics whose records a revert has copied to begin this series
     before_rename: Sequence[str] = ()  # the IDs of the latest topics of earlier series whose offsets this one keeps
+    # Only a series with a renumbered topic needs the following.
+    shifts: Sequence[int] = ()  # how much lower the offsets from `floors` on are in this topic
+    total_shifts: Sequence[int] = ()  # the sum of `shifts` in the series
+    series_floors: Sequence[int] = ()  # this topic's offset after the last record that the series has removed
+    inserted: Sequence[int] = ()  # how many rows the series has sorted among older ones, at most
 
     @classmethod
     def load(cls, stored_fields: Mapping[str, Any]) -> Continuation:
@@ -88,12 +88,12 @@ class Continuation(NamedTuple):
 
     @classmethod
     def starting_at(cls, start_offsets: Sequence[int]) -> Continuation:
-        """Returns the continuation for a topic that replaces all rows of one with stable offsets.
+        """Returns the continuation for a topic that replaces all rows of another.
 
         Every earlier position goes on at its start. It begins a new series, so its swap sets `since` and `numbered_by`.
         """
         zeros = [0] * len(start_offsets)
-        return cls(0, [], "", 0, start_offsets, zeros, zeros, zeros, lowest=zeros).with_series_totals(None)
+        return cls(0, [], "", 0, start_offsets, floors=zeros, highest_floors=zeros, lowest=zeros)
 
     def distance(self, topic_id: str) -> int | None:
         """Returns the number of corrections from the topic `topic_id` to this one, or None unless this one continues
@@ -146,31 +146,39 @@ class Continuation(NamedTuple):
         is_previous = topic_id in self.earlier[-1:]
         floor = _get_or_zero(self.floors, partition)
         if topic_id is None or self.keeps_offsets_of(topic_id) or partition >= len(self.floors):
-            new_offset, is_exact = self._translate_stable_offset(topic_id, partition, offset)
+            new_offset, is_exact = self._translate_kept_offset(topic_id, partition, offset)
             highest_floor = _get_or_zero(self.highest_floors, partition)
             is_past = offset >= (floor if is_previous else highest_floor)
             return TranslatedPosition(
                 new_offset, is_exact, is_past, new_offset if is_exact else max(new_offset, highest_floor)
             )
-        # The last correction renumbered the records. Positions before or after all its removals shift exactly.
+        return self._translate_renumbered_offset(is_previous, partition, offset, old)
+
+    def _translate_renumbered_offset(
+        self, is_previous: bool, partition: int, offset: int, old: Continuation | Literal["unknown"] | None
+    ) -> TranslatedPosition:
+        """Translates a position from before a correction that an earlier release renumbered."""
+        floor = self.floors[partition]
+        # If that was the last correction, positions before or after all its removals shift exactly.
         if is_previous and not self.first_removed[partition] < offset < floor:
             new_offset = offset - (self.shifts if offset >= floor else self.early_shifts)[partition]
             return TranslatedPosition(new_offset, True, offset >= floor, new_offset)
         # Otherwise use the totals of the whole series, which are exact only after its last removed record.
-        floor = self.series_floors[partition]
+        floor = _get_or_zero(self.series_floors, partition)
         # Without the earlier topic's totals, only a read from offset 0 is sure to skip nothing.
         if isinstance(old, str):
             return TranslatedPosition(0, False, False, max(offset + _get_or_zero(self.inserted, partition), floor))
-        new_offset = offset + _get_or_zero(old.total_shifts if old else (), partition) - self.total_shifts[partition]
+        earlier_shift = _get_or_zero(old.total_shifts if old else (), partition)
+        new_offset = offset + earlier_shift - _get_or_zero(self.total_shifts, partition)
         if new_offset >= floor:
             return TranslatedPosition(new_offset, True, True, new_offset)
         inserted_rows = _get_or_zero(self.inserted, partition) - _get_or_zero(old.inserted if old else (), partition)
         return TranslatedPosition(new_offset - inserted_rows, False, False, floor)
 
-    def _translate_stable_offset(self, topic_id: str | None, partition: int, offset: int) -> tuple[int, bool]:
-        """Returns the new offset of a position in a topic with stable offsets, and whether that offset is exact.
+    def _translate_kept_offset(self, topic_id: str | None, partition: int, offset: int) -> tuple[int, bool]:
+        """Returns the new offset of a position in a topic whose offsets this one keeps, and whether it is exact.
 
-        In such a topic, a correction moves the records before its removals up, and leaves the later ones in place. The
+        A correction moves the records before its removals up, and leaves the later ones in place. The
         result is below the topic's start only if retention or a trim has passed the position.
         """
         if not self.kept or offset >= _get_or_zero(self.highest_floors, partition):
@@ -208,26 +216,23 @@ class Continuation(NamedTuple):
         return [*self.earlier_removals, [[p, first, floor, -shift] for p, (first, floor, shift) in partitions if floor]]
 
     def recent_removals(self) -> list[Sequence[PartitionRemoval]]:
-        """The `earlier_removals` of the next correction, if that keeps the offsets."""
+        """The `earlier_removals` of the next correction."""
         history = self._removal_history() if self.kept else []
         while sum(len(step) or 1 for step in history) > _MAX_REMOVALS:
             del history[0]
         return history
 
-    def with_series_totals(self, predecessor: Continuation | None) -> Continuation:
+    def following(self, predecessor: Continuation | None) -> Continuation:
         """Returns a copy with the fields that cover the whole series, given the previous topic's continuation."""
-        earlier_shifts = predecessor.total_shifts if predecessor else ()
-        earlier_floors = predecessor.series_floors if predecessor else ()
-        earlier_inserted = predecessor.inserted if predecessor else ()
-        totals = zip_longest(self.shifts, earlier_shifts, fillvalue=0)
-        floors = zip_longest(self.floors, earlier_floors, self.shifts, fillvalue=0)
-        insertions = zip_longest(self.inserted, earlier_inserted, fillvalue=0)
+        if predecessor is None:
+            return self._replace(series_floors=self.floors)
+        floors = zip_longest(self.floors, predecessor.series_floors, fillvalue=0)
         return self._replace(
-            originals=predecessor.originals if predecessor else (),
-            before_rename=predecessor.before_rename if predecessor and self.kept else (),
-            inserted=[rows + earlier_rows for rows, earlier_rows in insertions],
-            total_shifts=[shift + earlier_shift for shift, earlier_shift in totals],
-            series_floors=[max(floor, earlier_floor) - shift for floor, earlier_floor, shift in floors],
+            originals=predecessor.originals,
+            before_rename=predecessor.before_rename,
+            total_shifts=predecessor.total_shifts,
+            series_floors=list(map(max, floors)),
+            inserted=predecessor.inserted,
         )
 
 
@@ -247,10 +252,10 @@ def _tagged_id(random_hex: str, tag: str, number: int) -> str:
 
 
 def first_of_series(predecessor: Continuation | None, old_id: str, new_id: str) -> str:
-    """The `first_id` of a successor. It is empty if an older release created the draft."""
+    """The `first_id` of a successor."""
     if predecessor and new_id[_TAG] == predecessor.last_id[_TAG]:
         return predecessor.first_id
-    return old_id if _series_number(new_id) == 1 else ""
+    return old_id
 
 
 def _series_number(topic_id: str) -> int:
@@ -270,7 +275,7 @@ class CopiedPartition(NamedTuple):
 
     end: int
     rows: int  # in the corrected copy
-    removed: int = 0  # less the new rows that take their offsets, if the topic keeps those
+    removed: int = 0
     first_removed: int = 0
     floor: int = 0  # the offset after the last removed record
     first_changed: int = -1  # of the updated and removed records, if there are any

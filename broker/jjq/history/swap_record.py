@@ -37,7 +37,7 @@ class SwapRecord(NamedTuple):
     changed_settings: Mapping[str, int] = {}  # when a replacement or revert of the table last changed each setting
     continues: Mapping[str, Any] | None = None  # a `Continuation`
     pushed_before: Sequence[int] = ()  # the table's pushed records and bytes, less those that this topic counts itself
-    former_ends: Sequence[int] = ()  # of all partitions, if a replacement with stable offsets has removed some
+    former_ends: Sequence[int] = ()  # of all partitions, if a replacement has removed some
     backdated: Sequence[Sequence[int]] = ()  # each is a `BackdatedRange`, in order
     # Only the copy that a revert has made has the following.
     copy_of: Sequence[Mapping[str, Any]] = ()  # each is a `RevertedTopic`
@@ -50,8 +50,6 @@ class SwapRecord(NamedTuple):
     backdated_from_end: Sequence[Sequence[int]] = ()  # with the next field, see `TopicLog.note_backdated`
     backdated_if_carried: bool = False
     # Only the draft of a correction has the following.
-    keeps_offsets: bool = False
-    is_only_marked: bool = False  # the topic keeps its offsets, but has no consumer that the store knows
     copied: Sequence[Sequence[int]] = ()  # a `CopiedPartition` for each partition
     is_strict: bool = False  # appends and retention conflict too
     # Only the copy that `add_key` has made has the following.
@@ -67,7 +65,7 @@ class SwapRecord(NamedTuple):
 
     @property
     def continuation(self) -> Continuation | None:
-        """The continuation, if the topic was created by a correction or replaced one with stable offsets."""
+        """The continuation, if the topic was created by a correction or replaced one that had used offsets."""
         return Continuation.load(self.continues) if self.continues else None
 
     @property

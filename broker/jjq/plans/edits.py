@@ -32,10 +32,10 @@ from jjq.plans.moved_offsets import check_selected_unmoved
 from jjq.plans.overlaps import as_overwrite
 from jjq.plans.overwrites import Overwrite, check_may_overwrite
 from jjq.plans.partial_swap import KEEP_RECORD, REMOVE_RECORD, LabelledBatch, check_no_stale_values, remaining_records
-from jjq.plans.plan import ALL_ROWS, Append, Swap, WritePlan, WriterBatch, skip_if_repeated
+from jjq.plans.plan import ALL_ROWS, Swap, WritePlan, WriterBatch, skip_if_repeated
 from jjq.plans.preconditions import Precondition
 from jjq.plans.provenance import Provenance
-from jjq.plans.repeating import replacement_as_conflict
+from jjq.plans.repeating import removal_as_conflict, replacement_as_conflict
 from jjq.plans.segment_reuse import Rewritten, copy_records
 from jjq.plans.summaries import RowSummary
 from jjq.plans.tally import ChangeTally, PartitionChanges
@@ -135,29 +135,24 @@ class EditRecords(WritePlan):
         self, store: WriteStore, topic: Topic, files: Sequence[StagedFile], batch: WriterBatch | None, edit_count: int
     ) -> Commit:
         """Copy the topic to a draft with the edits applied, add the new rows, and swap the draft in."""
-
-        @functools.cache
-        def commit_edits() -> list[int]:
-            """Commit the edits to the scratch topic, only once, and return the partitions that have edits."""
-            return list(
-                store.commit([file for file in files if is_hidden(file.topic)]).positions[str(self.scratch_topic)]
-            )
-
-        def copy_and_swap(plan: Swap) -> tuple[Commit, Rewritten]:
-            with Append().aborting(store, copies := list[StagedFile]()):
-                topic.refresh()  # the swap notices later changes
-                check_may_overwrite(topic, self.read_at, Provenance("itself"))
-                if topic.schema_version != self.schema_version:
-                    raise Precondition.SAME_DEFINITION.conflict(topic.name)
-                records = RecordScan.at_point(topic, self.read_at)
-                rewritten = self._copy_to_draft(store, plan, records, commit_edits(), copies)
-                new_files = [file for file in files if not is_hidden(file.topic)]
-                return plan.commit(store, [*copies, *new_files], batch), rewritten
-
-        first_plan = Swap.begin(store, topic.name, CORRECT, self.read_at)
-        with first_plan.aborting(store):
-            labelled_plan = replace(first_plan, change=Change(self.operation, edit_count))
-            commit, rewritten = labelled_plan.repeating(store, copy_and_swap)
+        plan = Swap.begin(store, topic.name, CORRECT, self.read_at)
+        copies = list[StagedFile]()
+        with (
+            plan.aborting(store, copies),
+            replacement_as_conflict(plan.draft),
+            removal_as_conflict(store, self.read_at),
+        ):
+            topic.refresh()  # the swap notices later changes
+            check_may_overwrite(topic, self.read_at, Provenance("itself"))
+            if topic.schema_version != self.schema_version:
+                raise Precondition.SAME_DEFINITION.conflict(topic.name)
+            records = RecordScan.at_point(topic, self.read_at)
+            edits_commit = store.commit([file for file in files if is_hidden(file.topic)])
+            partitions = list(edits_commit.positions[str(self.scratch_topic)])
+            rewritten = self._copy_to_draft(store, plan, records, partitions, copies)
+            new_files = [file for file in files if not is_hidden(file.topic)]
+            labelled_plan = replace(plan, change=Change(self.operation, edit_count))
+            commit = labelled_plan.commit(store, [*copies, *new_files], batch)
         if self.key_statement is not None and not commit.duplicate:
             warn_if_merges_need_key(store, self.read_at.topic, edit_count, rewritten, self.key_statement)
         return commit

@@ -13,7 +13,7 @@ import itertools
 import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, TypeVar
+from typing import Any
 
 import pyarrow as pa
 
@@ -51,7 +51,6 @@ from jjq.plans.write_details import with_counts
 from jjq.plans.written_keys import WrittenKeys, read_written_keys
 from jjq.reports import Progress, no_progress
 
-Result = TypeVar("Result")
 ALL_ROWS: Predicate = Junction(True)
 _ADMITTED_ROWS = 1 << 20  # at once, to limit the memory for their keys
 _log = logging.getLogger("jjq.topic")
@@ -333,7 +332,7 @@ class Swap(WritePlan):
             rows, is_partial = self._admit_tables(topic, records, summaries), self.replaces != ALL_ROWS
             if self.brings_times:
                 rows = with_checked_times(topic, rows, are_sorted_later=is_partial)
-            # Rows with their own timestamps are merged among the copies later. Listing them leaves none to stage here.
+            # Rows with their own timestamps are sorted and staged after the copy. Listing them leaves none to stage here.
             dated_batches = list(rows) if self.brings_times and is_partial else []
             stage_records(store.stage, store.topic(self.draft), rows, files)
             admitted = [] if dated_batches else [summaries.finish(files)]
@@ -371,16 +370,16 @@ class Swap(WritePlan):
         if self.replaces == ALL_ROWS:  # there are no records to copy, or the caller has copied them
             with replacement_as_conflict(self.draft):
                 return copy_and_swap(self)
-        return self.repeating(store, copy_and_swap)
+        return self._repeating(store, copy_and_swap)
 
-    def repeating(self, store: WriteStore, run: Callable[[Swap], Result]) -> Result:
+    def _repeating(self, store: WriteStore, run: Callable[[Swap], Commit]) -> Commit:
         """Call `run` with this plan. After a conflict that allows a retry, call it with a plan for a new draft."""
         if self.read_at is None:
             return run(self)
         attempts = itertools.count()
         name = visible_name(self.draft)
 
-        def attempt(point: ReadPoint) -> Result:
+        def attempt(point: ReadPoint) -> Commit:
             is_first_attempt = not next(attempts)
             if is_first_attempt:
                 return run(self)
@@ -410,8 +409,7 @@ class Swap(WritePlan):
     ) -> tuple[list[StagedFile], Change | None]:
         """Copy the records that stay to the draft. Return the files that are only staged, and the version's label.
 
-        `dated_batches` holds new records that are not staged yet, because they are sorted among the copies by
-        timestamp.
+        `dated_batches` holds new records that are not staged yet, because they must first be sorted by timestamp.
         """
         copies: list[StagedFile] = []
         with Append().aborting(store, copies):  # the draft may hold the new rows

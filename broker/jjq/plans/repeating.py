@@ -28,7 +28,7 @@ _ATTEMPTS = 100
 def replacement_as_conflict(name: str) -> Iterator[None]:
     """Raises CommitConflict if the topic is replaced or deleted while the block uses it, or if its draft is discarded.
 
-    An older broker does not say that a missing topic was a draft, so pass the draft's name if it is known.
+    `name` is that of the topic or of its draft.
     """
     topic = visible_name(name)
     try:
@@ -84,9 +84,9 @@ def repeat_on_conflict(
 ) -> Result:
     """Call `attempt` with a read point, and retry after conflicts that leave the rows matching `where` unchanged.
 
-    If `where` is None, the only conflict that is retried is that the topic got its first reader with its own offsets.
-    `draft` names the draft with the new rows; there is no retry once it is discarded. A delete sets `accepts_appends`,
-    so that its retry also removes the matching rows that were appended meanwhile.
+    If `where` is None, no conflict is retried. `draft` names the draft with the new rows; there is no retry once it is
+    discarded. A delete sets `accepts_appends`, so that its retry also removes the matching rows that were appended
+    meanwhile.
     """
     for _ in range(_ATTEMPTS - 1):
         try:
@@ -105,8 +105,6 @@ def _next_point(
     store: WriteStore, point: ReadPoint, where: Predicate | None, error: CommitConflict, accepts_appends: bool
 ) -> ReadPoint | None:
     """Return the read point at which to retry after a conflict, or None if a retry is not safe."""
-    if Precondition.SAME_READERS.has_failed(error):
-        return point
     if where is None or not may_copy_again(error):
         return None
     with contextlib.suppress(TopicNotFound, TopicDeleted):

@@ -90,14 +90,13 @@ def copy_records(
     rewrite_for: Callable[[Sequence[Divided]], Rewrite] = lambda _: RecordScan.read_for_copy,
     *,
     keeps_age: bool = True,
-    may_send: bool = True,
     before_fill: Callable[[Counter[int]], None] | None = None,
 ) -> Rewritten:
     """Copy records to an empty draft, reusing unchanged segments where the store can. Return what was rewritten.
 
     Files that are only staged are added to `files`, which the caller must commit. `changed_slices` refer to
     `records.tasks`. `rewrite_for` is called with consecutive groups of those. Its result gets at least the group's
-    changed slices, in several calls but in order within each partition, and must be picklable if `may_send` is true.
+    changed slices, in several calls but in order within each partition, and must be picklable.
     `before_fill` gets the number of copied rows by partition, while the draft is still empty.
     """
     tasks = records.plan()
@@ -136,7 +135,7 @@ def copy_records(
     draft_files = list[StagedFile | Slice]()
     initial_file_count = len(files)
     source_end_offsets = dict[str, int]()
-    for part_passes, rewritten in zip(passes, run_all(store, parts, may_send=may_send), strict=True):
+    for part_passes, rewritten in zip(passes, run_all(store, parts), strict=True):
         total.rows += rewritten.rows
         total.bytes += rewritten.bytes
         files_of_runs = iter(rewritten.files)

@@ -46,8 +46,6 @@ class ChangeTally:
         self._point = point
         self._is_strict = is_strict
         self._changes = [PartitionChanges()] * len(point.places)
-        self.keeps_offsets = draft.row.swap.keeps_offsets
-        self.may_refill_offsets = draft.row.swap.is_only_marked
 
     def record(self, partition: int, changes: PartitionChanges) -> None:
         self._changes[partition] = self._changes[partition].merge(changes)

@@ -89,14 +89,14 @@ def using_cluster(cluster: Cluster) -> Iterator[None]:
             end_statement(statement.store, statement.id, statement.topic_ids)
 
 
-def run_all(store: WriteStore, parts: Sequence[Work[Result]], *, may_send: bool = True) -> Iterator[Result]:
+def run_all(store: WriteStore, parts: Sequence[Work[Result]]) -> Iterator[Result]:
     """Yield the parts' results in order.
 
     A part that the cluster could not run is run here. It then raises the same error as in a loop, or it succeeds, as
     when only this machine can open the store.
     """
     statement = _statement.get()
-    if statement is None or not may_send or len(parts) < MIN_SENT_PARTS:
+    if statement is None or len(parts) < MIN_SENT_PARTS:
         yield from (part(store) for part in parts)
         return
     reasons = []

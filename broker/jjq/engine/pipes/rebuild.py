@@ -376,11 +376,7 @@ def _move_past_used_offsets(context: Context, draft: TopicRow, gap: int, cleanup
     """
     name = visible_name(draft.name)
     old_topic = context.catalog.topic(name)
-    end_offsets = (
-        used_end_offsets(context.catalog.driver, old_topic, open_topic(context, old_topic).offsets())
-        if old_topic
-        else []
-    )
+    end_offsets = used_end_offsets(old_topic, open_topic(context, old_topic).offsets()) if old_topic else []
     if not reuses_offsets(draft, end_offsets):
         return draft
     source = open_topic(context, context.topic_row(draft.id))

@@ -11,7 +11,6 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import zip_longest
-from typing import Any
 
 import pyarrow as pa
 
@@ -65,7 +64,6 @@ class Handover:
         self.draft = draft
         self._new_rows = new_rows
         self._name = visible_name(draft.name)
-        self._keeps_offsets = draft.swap.keeps_offsets
         self._copies = [CopiedPartition(*entry) for entry in draft.swap.copied]
         if expected_offsets is None or len(expected_offsets.partitions) != len(self._copies):
             raise InvalidArgument(f"the correction of topic {self._name!r} needs the offsets at which it was read")
@@ -73,17 +71,15 @@ class Handover:
         self._users_past_changes = list[str]()
         self._old_start_offsets = list[int]()
         self._is_piped = False
-        self._shifts = [0 if self._keeps_offsets else copy.end - copy.rows for copy in self._copies]
 
     def prepare(self) -> None:
         """Waits for lagging consumers, and copies most newly appended records to the draft, without locks.
 
         Raises CommitConflict or TopicInUse.
         """
-        self._check_channel_consumers()
         deadline = time.monotonic() + WAIT_S
         while (error := self._blocking_error(self._context.catalog.driver, *self._read_unchanged_topic())) is not None:
-            if time.monotonic() >= deadline or not self._keeps_offsets:
+            if time.monotonic() >= deadline:
                 raise error
             time.sleep(_POLL_S)
         objects.share(self._context, [self._expected_offsets.id], self.draft.id)
@@ -97,21 +93,6 @@ class Handover:
             if can_finish_under_lock:
                 break
             self._append_to_draft(tail)
-
-    def _check_channel_consumers(self) -> None:
-        """Refuses consumers of an older release, which would move the channel back to the end of the old topic."""
-        context = self._context
-        for channel in context.catalog.channels() if self._keeps_offsets else ():
-            if channel.topic_id == self._expected_offsets.id:
-                consumers = context.catalog.channel_state(channel).consumers(context.now_us())
-                older_consumers = {consumer for consumer, *_ in consumers if not continuations.can_switch(consumer)}
-                if older_consumers.difference(context.coordinator.dead_consumers(channel.id, older_consumers)):
-                    raise TopicInUse(
-                        f"topic {self._name!r} was not corrected, because channel {channel.name!r} has a consumer in a "
-                        "process or broker of jjq 0.9.0 or older; upgrade or stop that",
-                        topic=self._name,
-                        users=[f"channel {channel.name!r}"],
-                    )
 
     def complete(self) -> None:
         """Gives the draft its last records."""
@@ -154,8 +135,6 @@ class Handover:
                 )
             except CommitConflict:
                 raise Precondition.NO_NEW_RECORDS.conflict(self._name) from None
-        if not self._keeps_offsets and continuations.has_stable_offsets(reads, old_topic):
-            raise Precondition.SAME_READERS.conflict(self._name)
 
     def _plan_tail(self) -> list[Slice]:
         """Returns the slices of the old topic that were appended during the correction, and that the draft lacks.
@@ -163,9 +142,7 @@ class Handover:
         The draft's end offsets are read anew on each call, because a shared store may roll `complete` back.
         """
         old_topic, offsets = self._read_unchanged_topic()
-        start_offsets = [
-            bounds.end + shift for bounds, shift in zip(self._read_offsets(self.draft), self._shifts, strict=True)
-        ]
+        start_offsets = [bounds.end for bounds in self._read_offsets(self.draft)]
         if any(start < copy.end for start, copy in zip(start_offsets, self._copies, strict=True)):
             raise InvalidArgument(f"the draft of topic {self._name!r} lacks a part of its corrected copy")
         ranges = {
@@ -214,8 +191,8 @@ class Handover:
     ) -> TopicInUse | None:
         """Returns an error that names the consumers which block the correction, or None if none does.
 
-        If the offsets are kept, a consumer blocks until it has passed the last removed row. Otherwise every consumer
-        blocks. The call also records whether a pipe reads the topic, and which consumers are past changed rows.
+        A consumer blocks until it has passed the last removed row. The call also records whether a pipe reads the
+        topic, and which consumers are past changed rows.
         """
         positions = continuations.consumer_positions(reads, old_topic)
         lags = Counter[str]()
@@ -223,24 +200,11 @@ class Handover:
         self._users_past_changes = sorted(
             {user for user, p, offset in positions if 0 <= self._copies[p].first_changed < offset}
         )
-        blocking_users = {
-            user for user, p, offset in positions if offset < self._copies[p].floor or not self._keeps_offsets
-        }
+        blocking_users = {user for user, p, offset in positions if offset < self._copies[p].floor}
         if not (users := sorted(blocking_users)):
             return None
         for user, partition, offset in positions:
             lags[user] += max(0, offsets[partition].end - max(offset, offsets[partition].start))
-        details: dict[str, Any] = {
-            "topic": old_topic.name,
-            "users": users,
-            "lags": {user: lags[user] for user in users},
-        }
-        problem = f"topic {old_topic.name!r} was not corrected, because these consumers"
-        if not self._keeps_offsets:
-            user_list = ", ".join(f"{user} (lag {counted(lags[user], 'record')})" for user in users)
-            return TopicInUse(
-                f"{problem} began to use it meanwhile: {user_list}", hint=Hint("repeat the correction"), **details
-            )
         job_states = continuations.unfinished_jobs(
             reads, old_topic, [copy.floor for copy in self._copies], self._context.now_us()
         )
@@ -251,10 +215,13 @@ class Handover:
         )
         advice = "; ".join(remedy for state, (_, remedy) in _BLOCKING.items() if state in states.values())
         return TopicInUse(
-            f"{problem} must first pass the last removed row: {user_list}",
+            f"topic {old_topic.name!r} was not corrected, because these consumers must first pass the last removed "
+            f"row: {user_list}",
             hint=Hint(f"{advice}, and then repeat the correction"),
+            topic=old_topic.name,
+            users=users,
+            lags={user: lags[user] for user in users},
             states=states,
-            **details,
         )
 
     def check(self, tx: Statements, old_topic: TopicRow) -> None:
@@ -273,10 +240,8 @@ class Handover:
         )  # of a deleted pipe
         for file in self._new_rows:
             added_rows[file.partition] += file.rows
-        for old_bounds, draft_bounds, shift in zip(
-            offsets, versions.closed_offsets(tx, self.draft.id), self._shifts, strict=True
-        ):
-            if draft_bounds.end != old_bounds.end - shift + added_rows[draft_bounds.partition]:
+        for old_bounds, draft_bounds in zip(offsets, versions.closed_offsets(tx, self.draft.id), strict=True):
+            if draft_bounds.end != old_bounds.end + added_rows[draft_bounds.partition]:
                 raise Precondition.NO_NEW_RECORDS.conflict(self._name)
 
     @property
@@ -288,64 +253,47 @@ class Handover:
         self, tx: Statements, old_topic: TopicRow, new_topic: TopicRow
     ) -> tuple[TopicRow, list[PartitionOffsets]]:
         """Moves the users of `old_topic` to the renamed draft. Returns the topic to save, and its offsets."""
-        if self._keeps_offsets:  # Kafka's topic ID and epochs derive from the creation time and the lineages
-            new_topic = replace(new_topic, created_at=old_topic.created_at)
-            tx.run("rename_topic", id=new_topic.id, name=new_topic.name, created_at=new_topic.created_at)
-            tx.run_both("copy_lineages", "copy_current_lineages", [{"old": old_topic.id, "new": new_topic.id}])
-            record_removal(tx, new_topic.id, 0)  # no earlier state of this topic had lower offsets
-            continuations.move_consumers(tx, old_topic, new_topic, self._copies)
+        # Kafka's topic ID and epochs derive from the creation time and the lineages.
+        new_topic = replace(new_topic, created_at=old_topic.created_at)
+        tx.run("rename_topic", id=new_topic.id, name=new_topic.name, created_at=new_topic.created_at)
+        tx.run_both("copy_lineages", "copy_current_lineages", [{"old": old_topic.id, "new": new_topic.id}])
+        record_removal(tx, new_topic.id, 0)  # no earlier state of this topic had lower offsets
+        continuations.move_consumers(tx, old_topic, new_topic, self._copies)
         offsets = versions.closed_offsets(tx, new_topic.id)
         state = new_topic.swap._replace(continues=self._build_continuation(old_topic, offsets)._asdict())
         config = new_topic.config | kafka_routing.inherited_entries(old_topic) | {SWAP: state.to_stored_fields()}
         new_topic = replace(new_topic, config=config)
-        continuations.move_writers(tx, old_topic, new_topic, offsets)
+        continuations.move_writers(tx, old_topic, new_topic)
         return new_topic, offsets
 
     def _build_continuation(self, old_topic: TopicRow, offsets: Sequence[PartitionOffsets]) -> Continuation:
         """Describes how the positions of `old_topic`, and of the topics before it, map to those of the draft."""
         last_correction = old_topic.swap.continuation
         floors = [copy.floor for copy in self._copies]
-        # The previous correction, if it kept the offsets.
-        stable_correction = last_correction if last_correction and last_correction.kept else None
-        highest_floors = dict(enumerate(stable_correction.highest_floors)) if stable_correction else {}
-        # The previous correction, if both it and this correction keep the offsets.
-        continued_correction = stable_correction if self._keeps_offsets else None
-        first_id = first_of_series(last_correction, old_topic.id, self.draft.id)
-        early_shifts: Sequence[int] = self._old_start_offsets
-        lowest_offsets: Sequence[int] = ()
-        numbered_by = self.draft.id
-        stable_count = 0
+        # `kept` is 0 after a replacement or rename, and after a correction that an earlier release renumbered.
+        continued_correction = last_correction if last_correction and last_correction.kept else None
+        highest_floors = dict(enumerate(continued_correction.highest_floors)) if continued_correction else {}
+        lowest_from = last_correction if last_correction and last_correction.lowest else continued_correction
         without_rows = 0
-        if self._keeps_offsets:
-            early_shifts = [-copy.removed for copy in self._copies]
-            lowest_from = last_correction if last_correction and last_correction.lowest else continued_correction
-            lowest_offsets = self._lowest_intact_offsets(old_topic, lowest_from)
-            numbered_by = old_topic.numbered_by
-            stable_count = continued_correction.kept + 1 if continued_correction else 1
-            if not self._new_rows:
-                without_rows = continued_correction.without_rows + 1 if continued_correction else 1
+        if not self._new_rows:
+            without_rows = continued_correction.without_rows + 1 if continued_correction else 1
         return Continuation(
             since=last_correction.since if last_correction else old_topic.named_at,
             earlier=[*old_topic.earlier_ids, old_topic.id][-_EARLIER_IDS:],
-            numbered_by=numbered_by,
-            kept=stable_count,
+            numbered_by=old_topic.numbered_by,
+            kept=continued_correction.kept + 1 if continued_correction else 1,
             starts=[bounds.start for bounds in offsets],
             floors=floors,
-            shifts=self._shifts,
             highest_floors=[max(floor, highest_floors.get(partition, 0)) for partition, floor in enumerate(floors)],
             first_removed=[copy.first_removed for copy in self._copies],
-            early_shifts=early_shifts,
-            inserted=[
-                max(0, copy.rows + copy.removed - (copy.end - start))
-                for copy, start in zip(self._copies, self._old_start_offsets, strict=True)
-            ],
-            lowest=lowest_offsets,
-            piped_floors=self._piped_floors(last_correction, offsets),
+            early_shifts=[-copy.removed for copy in self._copies],
+            lowest=self._lowest_intact_offsets(old_topic, lowest_from),
+            piped_floors=self._piped_floors(last_correction, floors),
             earlier_removals=continued_correction.recent_removals() if continued_correction else (),
             without_rows=without_rows,
-            first_id=first_id,
-            last_id=first_id and self.draft.id,
-        ).with_series_totals(last_correction)
+            first_id=first_of_series(last_correction, old_topic.id, self.draft.id),
+            last_id=self.draft.id,
+        ).following(last_correction)
 
     def _lowest_intact_offsets(self, old_topic: TopicRow, last_correction: Continuation | None) -> list[int]:
         """Returns, for each partition, the lowest position from which a reader has missed no record.
@@ -361,7 +309,7 @@ class Handover:
                     lowest_offsets[partition] = last_correction.lowest_intact_offset(partition)
         return lowest_offsets
 
-    def _piped_floors(self, last_correction: Continuation | None, offsets: Sequence[PartitionOffsets]) -> list[int]:
+    def _piped_floors(self, last_correction: Continuation | None, floors: Sequence[int]) -> list[int]:
         """Returns each partition's offset below which a source offset that a pipe stored may name another record.
 
         The list is empty if no pipe has read the topic.
@@ -375,11 +323,7 @@ class Handover:
         )
         if not (self._is_piped or earlier_floors):
             return []
-        new_floors = (
-            bounds.end + shift if shift else copy.floor
-            for copy, bounds, shift in zip(self._copies, offsets, self._shifts, strict=True)
-        )
-        return list(map(max, zip_longest(new_floors, earlier_floors, fillvalue=0)))
+        return list(map(max, zip_longest(floors, earlier_floors, fillvalue=0)))
 
     def report(self) -> None:
         if self._users_past_changes:

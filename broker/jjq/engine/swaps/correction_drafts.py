@@ -1,13 +1,12 @@
-"""Decides whether a correction or replacement keeps the offsets, and prepares its draft before that has any records."""
+"""Gives the draft of a correction or replacement its start offsets, so that no offset goes back."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
-from jjq.catalog.continuations import has_stable_offsets, stable_offsets_key
 from jjq.catalog.pipes import PipeCatalog
-from jjq.catalog.rows import Driver, Statements
+from jjq.catalog.rows import Statements
 from jjq.catalog.versions import closed_offsets
 from jjq.errors import InvalidArgument, TopicInUse
 from jjq.history.continuation import CORRECT, RETENTION_WAITS_US, Continuation, CopiedPartition
@@ -17,57 +16,19 @@ from jjq.scans.history import initial_start_offsets
 from jjq.storage.context import Context
 
 
-def require_stable_offsets(context: Context, topics: Iterable[TopicRow]) -> None:
-    """Durably marks the topics so that their corrections keep the offsets. See `Topic.keep_offsets`.
-
-    The process remembers the marked topics, so later calls for them do not query the catalog.
-    """
-    unchecked_topics = [
-        row for row in topics if not context.metadata(row.id).has_stable_offsets and not row.config.get("ephemeral")
-    ]
-    if context.read_only or not unchecked_topics:
-        return
-    driver = context.catalog.driver
-    stored_keys = {key for (key,) in driver.rows("marks")}
-    unrecorded_topics = [row for row in unchecked_topics if stable_offsets_key(row) not in stored_keys]
-
-    def save() -> None:
-        with driver.scoped("marks").write(durable=True) as tx:  # a swap's transaction sees it, or precedes it
-            tx.run_many("add_meta", [{"key": stable_offsets_key(row), "value": "1"} for row in unrecorded_topics])
-
-    if unrecorded_topics:
-        context.catalog.retry(save)
-    for row in unrecorded_topics:
-        context.storage.topics.save_copy(row.id)
-    for row in unchecked_topics:
-        context.metadata(row.id).has_stable_offsets = True
-
-
-def has_consumers(context: Context, topic: TopicRow) -> bool:
-    """Returns whether a consumer or pipe depends on the topic's offsets.
-
-    Raises TopicInUse if a pipe's rebuild is about to replace the topic.
-    """
-    catalog = context.catalog
-    pipes = PipeCatalog(catalog.driver).all()
-    for pipe in pipes:
+def check_no_rebuild(context: Context, topic: TopicRow) -> None:
+    """Raises TopicInUse if a pipe's rebuild is about to replace the topic."""
+    for pipe in PipeCatalog(context.catalog.driver).all():
         if pipe.rebuild and topic.name in (pipe.settings.target, pipe.settings.dead_letter):
             user = f"pipe {pipe.visible_name!r}"
             message = f"topic {topic.name!r} cannot be corrected while {user} is being rebuilt; wait for that to end"
             raise TopicInUse(message, topic=topic.name, users=[user])
-    return (
-        any(pipe.source_id == topic.id or pipe.settings.dead_letter == topic.name for pipe in pipes)
-        or any(
-            kind != "switching" for kind, _ in catalog.driver.rows("topic_users", topic_id=topic.id, name=topic.name)
-        )
-        or any(topic.name in state.topics for state in catalog.groups.states().values())  # before their first commit
-    )
 
 
 def begin_copy(
     context: Context, draft_id: str, copies: Sequence[CopiedPartition], removed: int | None, is_strict: bool
 ) -> None:
-    """Records what the empty draft of a correction will hold, and sets its start offsets if the offsets are kept.
+    """Records what the empty draft of a correction will hold, and sets its start offsets.
 
     They must be set before any record is written, because manifests and sidecars contain offsets. See
     `TopicLog.begin_copy`.
@@ -82,10 +43,9 @@ def begin_copy(
                 raise InvalidArgument(f"topic {draft.name!r} is not the new draft of a correction")
             if len(copies) != draft.partitions:
                 raise Precondition.SAME_DEFINITION.conflict(visible_name(draft.name))
-            if state.keeps_offsets:
-                if any(copy.rows > copy.end for copy in copies):
-                    raise InvalidArgument("a corrected copy that keeps the offsets cannot have additional rows")
-                _set_start_offsets(context, draft_id, [copy.end - copy.rows for copy in copies])
+            if any(copy.rows > copy.end for copy in copies):
+                raise InvalidArgument("a corrected copy cannot have more rows than its topic has offsets")
+            _set_start_offsets(context, draft_id, [copy.end - copy.rows for copy in copies])
             state = state._replace(
                 copied=copies, is_strict=is_strict, removed=state.removed if removed is None else removed
             )
@@ -109,13 +69,13 @@ def start_at(context: Context, draft: TopicRow, end_offsets: Sequence[int]) -> T
     return row
 
 
-def used_end_offsets(reads: Statements | Driver, old_topic: TopicRow, offsets: Sequence[PartitionOffsets]) -> list[int]:
+def used_end_offsets(old_topic: TopicRow, offsets: Sequence[PartitionOffsets]) -> list[int]:
     """Returns the offsets up to which readers may have positions, including those of removed partitions.
 
-    The list is empty unless the topic has stable offsets.
+    The list is empty if the table has never had a record.
     """
     end_offsets = [*(bounds.end for bounds in offsets), *old_topic.swap.former_ends[len(offsets) :]]
-    return end_offsets if any(end_offsets) and has_stable_offsets(reads, old_topic) else []
+    return end_offsets if any(end_offsets) else []
 
 
 def reuses_offsets(draft: TopicRow, end_offsets: Sequence[int]) -> bool:
@@ -127,7 +87,7 @@ def with_former_end_offsets(tx: Statements, old_topic: TopicRow, new_topic: Topi
     """Remembers the end offsets of the partitions that a replacement lacks, for a later one that has them again."""
     if max(old_topic.partitions, len(old_topic.swap.former_ends)) <= new_topic.partitions:
         return new_topic
-    state = new_topic.swap._replace(former_ends=used_end_offsets(tx, old_topic, closed_offsets(tx, old_topic.id)))
+    state = new_topic.swap._replace(former_ends=used_end_offsets(old_topic, closed_offsets(tx, old_topic.id)))
     return replace(new_topic, config=new_topic.config | {SWAP: state.to_stored_fields()})
 
 

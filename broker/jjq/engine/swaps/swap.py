@@ -16,7 +16,7 @@ from typing import Any
 import pyarrow as pa
 
 from jjq.access.stage import CommitRequest
-from jjq.catalog import continuations, versions
+from jjq.catalog import versions
 from jjq.catalog.pipes import inherit_positions
 from jjq.catalog.rows import Statements, topic_row, update_topic
 from jjq.catalog.transactions import check_committable
@@ -32,7 +32,7 @@ from jjq.engine.swaps import (
 )
 from jjq.engine.swaps.continuation import Handover
 from jjq.engine.swaps.correction_drafts import (
-    has_consumers,
+    check_no_rebuild,
     reuses_offsets,
     start_at,
     used_end_offsets,
@@ -94,8 +94,8 @@ def draft(
 ) -> TopicRow:
     """Creates a hidden topic that can later take the name `name`. See `Store.draft_topic`.
 
-    `pipes` has the IDs of pipes that may use the present topic, and that keep the draft from expiring. If the present
-    topic has stable offsets, a replacement starts `gap` offsets after its end offsets.
+    `pipes` has the IDs of pipes that may use the present topic, and that keep the draft from expiring. A replacement
+    starts `gap` offsets after the present topic's end offsets.
     """
     old_topic = context.catalog.topic(name)
     defaults = None
@@ -108,10 +108,7 @@ def draft(
         if mode == CORRECT and schema == HOLD_SCHEMA:
             state = state._replace(mode=HOLD)
         elif mode == CORRECT:
-            if has_consumers(context, old_topic):
-                state = state._replace(keeps_offsets=True)
-            elif continuations.has_stable_offsets(context.catalog.driver, old_topic):
-                state = state._replace(keeps_offsets=True, is_only_marked=True)
+            check_no_rebuild(context, old_topic)
         else:
             check_unused(context, name, pipes=pipes)
         # Older handles must copy every column too.
@@ -148,7 +145,7 @@ def draft(
         context.catalog.driver.run(
             "copy_earlier_schemas", durable=True, old=old_topic.id, new=draft_row.id, version=version
         )
-    if old_topic and mode != CORRECT and (end_offsets := used_end_offsets(context.catalog.driver, old_topic, offsets)):
+    if old_topic and mode != CORRECT and (end_offsets := used_end_offsets(old_topic, offsets)):
         return start_at(context, draft_row, [end + gap for end in end_offsets])
     return draft_row
 
@@ -191,10 +188,10 @@ def swap(
                 _check_unchanged(offsets_of, draft_row, topics_by_name.get(name), expected)
             if old_topic := topics_by_name.get(name):
                 would_reuse_offsets = handover is None and reuses_offsets(
-                    draft_row, used_end_offsets(tx, old_topic, offsets_of(old_topic.id))
+                    draft_row, used_end_offsets(old_topic, offsets_of(old_topic.id))
                 )
                 if would_reuse_offsets:
-                    raise Precondition.SAME_READERS.conflict(name)
+                    raise Precondition.NO_NEW_RECORDS.conflict(name)
                 if label is None or label.change != COPY_OF_REPLACED:
                     inherit_positions(tx, old_topic.id, draft_row.id)
             moves |= {draft_row.name: name, name: replaced_name(name)}

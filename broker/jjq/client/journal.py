@@ -9,7 +9,6 @@ from typing import Any
 
 import pyarrow as pa
 
-from jjq.format.shifted_arrays import normalise_offsets
 from jjq.system import files
 
 _IN_MEMORY_BYTES = 32 << 20  # a larger journal moves to a temporary file
@@ -25,8 +24,7 @@ class StageJournal:
         with files.translate_errors("keep staged rows in", "the temporary directory"):
             position = self._file.seek(0, 2)
             with pa.ipc.new_stream(pa.PythonFile(self._file, "w"), table.schema) as writer:
-                for batch in table.to_batches():
-                    writer.write_batch(normalise_offsets(batch))
+                writer.write_table(table)
         self._writes.append((arguments, position))
 
     def __iter__(self) -> Iterator[tuple[dict[str, Any], pa.Table]]:

@@ -11,7 +11,6 @@ from pyarrow import flight
 
 from jjq.base.checks import counted
 from jjq.client.address import broker_error_of
-from jjq.client.alignment import align_batch
 from jjq.client.brokers import BrokerLink
 from jjq.client.connection import Connection
 from jjq.client.greenlets import call_blocking
@@ -75,6 +74,6 @@ def drop_lost_link(connection: Connection, client: BrokerLink, error: Exception)
 
 def next_batch(stream: flight.FlightStreamReader) -> pa.RecordBatch | None:
     try:
-        return align_batch(call_blocking(stream.read_chunk).data)
+        return call_blocking(stream.read_chunk).data
     except StopIteration:
         return None

@@ -252,7 +252,7 @@ class _EditedRecords:
         if is_delete.false_count:
             # Each column below is the old values followed by the edits' values. Updated records select the latter.
             value_indices = pc.if_else(
-                is_delete.fill_null(True), pc.arange(0, len(records)), pc.add(edit_indices, len(records))
+                is_delete.fill_null(True), pa.arange(0, len(records)), pc.add(edit_indices, len(records))
             )
             for name, values in zip(self.columns.names, edits.columns[2:], strict=True):
                 index = records.schema.get_field_index(name)

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 import pyarrow as pa
 
 from jjq.api.topic import Topic
-from jjq.base.checks import short_repr
+from jjq.base.checks import MAX_INT, short_repr
 from jjq.base.clock import format_iso
 from jjq.columns import compute as pc
 from jjq.columns.coercion import as_mapping
@@ -22,7 +21,6 @@ from jjq.errors import InvalidArgument, SchemaMismatch
 from jjq.plans.copies import split_by_partition
 
 _CLOCK_SKEW_US = 60_000_000  # between the caller and the store
-_log = logging.getLogger("jjq.topic")
 
 
 def tables_of(topic: Topic, rows: Any) -> Iterator[pa.Table]:
@@ -84,29 +82,28 @@ def with_all_columns(topic: Topic, tables: Iterable[pa.Table]) -> Iterator[pa.Ta
         yield table
 
 
-def with_checked_times(
-    topic: Topic, batches: Iterable[pa.RecordBatch], *, are_sorted_later: bool
-) -> Iterator[pa.RecordBatch]:
-    """Yield new records for a topic with broker timestamps, and check the `_timestamp` values that they supply.
+class TimeCheck:
+    """Checks the `_timestamp` values that new records supply to a topic with broker timestamps."""
 
-    A future timestamp raises InvalidArgument. Timestamps out of order cause a warning, unless `are_sorted_later`.
-    """
-    last_times: dict[int | None, int] = {}
-    is_ordered = True
-    for batch in filter(len, batches):
-        for partition, rows in split_by_partition(batch):
-            times = rows["_timestamp"].cast(pa.int64())
-            if (max_time := pc.max(times).as_py()) > topic._source.now_us() + _CLOCK_SKEW_US:
-                raise InvalidArgument(
-                    f"the _timestamp {format_iso(max_time)} is in the future, and later records of topic {topic.name!r} could "
-                    "have no earlier one; leave the column out"
-                )
-            is_ordered &= times[0].as_py() >= last_times.get(partition, 0) and pc.cumulative_max(times).equals(times)
-            last_times[partition] = max_time
-        yield batch
-    if not (is_ordered or are_sorted_later):
-        _log.warning(
-            "the new rows' _timestamp may put topic %r out of time order, so that a start or end time selects other "
-            "records; sort the rows by _timestamp, or select records with a filter on it",
-            topic.name,
-        )
+    def __init__(self, topic: Topic) -> None:
+        self._topic = topic
+        self._last_times: dict[int | None, int] = {}
+        self.is_ordered = True  # the records so far are in the order of time
+
+    def checked(self, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        """Yield the batches that have records. Raises InvalidArgument for a future timestamp."""
+        for batch in filter(len, batches):
+            for partition, rows in split_by_partition(batch):
+                self._check(partition, rows["_timestamp"].cast(pa.int64()))
+            yield batch
+
+    def _check(self, partition: int | None, times: pa.Array) -> None:
+        max_time = pc.max(times).as_py()
+        if max_time > self._topic._source.now_us() + _CLOCK_SKEW_US:
+            raise InvalidArgument(
+                f"the _timestamp {format_iso(max_time)} is in the future, and later records of topic "
+                f"{self._topic.name!r} could have no earlier one; leave the column out"
+            )
+        follows_earlier_rows = times[0].as_py() >= self._last_times.get(partition, -MAX_INT)
+        self.is_ordered &= follows_earlier_rows and pc.cumulative_max(times).equals(times)
+        self._last_times[partition] = max_time

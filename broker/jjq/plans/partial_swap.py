@@ -71,7 +71,12 @@ def copy_remaining(
     send_tally = functools.partial(tally.send, records)
     copy_records(store, draft, records, files, removed_counts, lambda _: rewrite, before_fill=send_tally)
     if dated_rows:
-        _stage_dated_rows(store, store.topic(draft), dated_rows, files, is_in_order)
+        target = store.topic(draft)
+        stage_records(
+            store.stage, target, (batch for rows in dated_rows.values() for batch in rows.to_batches()), files
+        )
+        row_counts = {partition: len(rows) for partition, rows in dated_rows.items()}
+        record_backdated(target, row_counts, if_carried=is_in_order)
     return removed_counts.total()
 
 
@@ -84,16 +89,12 @@ def _label_records(batches: Iterable[pa.RecordBatch], where: Filter) -> Iterator
     return ((batch, pc.if_else(match_mask(where, batch), REMOVE_RECORD, KEEP_RECORD)) for batch in batches)
 
 
-def _stage_dated_rows(
-    store: WriteStore, draft: Topic, dated_rows: Mapping[int, pa.Table], files: list[StagedFile], is_in_order: bool
-) -> None:
-    """Stage the new rows that have their own timestamps. `is_in_order` is false if one is older than a copied record."""
-    stage_records(store.stage, draft, (batch for rows in dated_rows.values() for batch in rows.to_batches()), files)
+def record_backdated(draft: Topic, row_counts: Mapping[int, int], *, if_carried: bool = False) -> None:
+    """Tell a draft how many of each partition's last rows may be older than the records before them."""
     # A read of a compacted topic at a time selects rows by their commit, so it needs no backdated ranges.
     if not is_compacted(draft):
-        # These offsets are relative to the partition's end.
-        ranges = [BackdatedRange(partition, start=-len(rows), end=0) for partition, rows in dated_rows.items()]
-        draft.note_backdated(ranges, if_carried=is_in_order)
+        ranges = [BackdatedRange(partition, start=-count, end=0) for partition, count in row_counts.items()]
+        draft.note_backdated(ranges, if_carried)
 
 
 def remaining_records(batch: pa.RecordBatch, actions: pa.Array) -> pa.RecordBatch:

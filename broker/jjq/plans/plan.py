@@ -32,9 +32,9 @@ from jjq.plans.copies import RecordScan, filter_of, stage_records
 from jjq.plans.deletes import record_superseded, stage_deletes
 from jjq.plans.inserts import find_collision, inserts_and_deletes
 from jjq.plans.key_advice import warn_if_properties_need_key
-from jjq.plans.new_rows import with_checked_times
+from jjq.plans.new_rows import TimeCheck
 from jjq.plans.overlaps import as_overwrite, commit_overwrite, has_later_match
-from jjq.plans.partial_swap import copy_remaining, required_keys
+from jjq.plans.partial_swap import copy_remaining, record_backdated, required_keys
 from jjq.plans.preconditions import (
     APPEND_ONLY,
     Precondition,
@@ -330,11 +330,15 @@ class Swap(WritePlan):
         summaries = SummaryCollector.for_store(store)
         with self.aborting(store, files):
             rows, is_partial = self._admit_tables(topic, records, summaries), self.replaces != ALL_ROWS
+            time_check = TimeCheck(topic)
             if self.brings_times:
-                rows = with_checked_times(topic, rows, are_sorted_later=is_partial)
+                rows = time_check.checked(rows)
             # Rows with their own timestamps are sorted and staged after the copy. Listing them leaves none to stage here.
             dated_batches = list(rows) if self.brings_times and is_partial else []
-            stage_records(store.stage, store.topic(self.draft), rows, files)
+            draft = store.topic(self.draft)
+            stage_records(store.stage, draft, rows, files)
+            if not (is_partial or time_check.is_ordered):
+                record_backdated(draft, dict.fromkeys(range(draft.partitions), sum(file.rows for file in files)))
             admitted = [] if dated_batches else [summaries.finish(files)]
             return self._copy_and_commit(store, files, None, admitted, dated_batches, progress)
 

@@ -15,7 +15,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from jjq.access.read_point import ReadPoint, table_redacted_at
+from jjq.access.read_point import table_redacted_at
 from jjq.api.topic import Topic
 from jjq.base.checks import counted
 from jjq.catalog.pipes import (
@@ -30,10 +30,8 @@ from jjq.catalog.pipes import (
 )
 from jjq.catalog.rows import PartitionRow, Statements, topic_row
 from jjq.columns import compute as pc
-from jjq.columns.declared_key import without_deleted
 from jjq.columns.evolution import schema_to_text
 from jjq.decoding.names import SOURCE_COLUMNS, column_name
-from jjq.engine import topics
 from jjq.engine.pipes import target as targets
 from jjq.engine.pipes.comparison import PipeOutput, RebuildComparison
 from jjq.engine.pipes.gaps import LOST
@@ -43,17 +41,12 @@ from jjq.engine.pipes.stored_rows import count_updated_rows, has_source_columns,
 from jjq.engine.pipes.stored_warnings import add_warnings
 from jjq.engine.redaction_state import REDACTED
 from jjq.engine.swaps import swap
-from jjq.engine.swaps.correction_drafts import reuses_offsets, start_at, used_end_offsets
-from jjq.engine.swaps.drafts import fill
-from jjq.engine.swaps.hidden_topics import draft_name
+from jjq.engine.swaps.raised_drafts import discard_draft, raise_offsets
 from jjq.engine.swaps.topic_users import check_unused
 from jjq.engine.topic_log import open_topic
-from jjq.engine.write import objects
-from jjq.engine.write.staging import EngineStage
 from jjq.errors import CommitConflict, DataLoss, Hint, InvalidArgument, TopicDeleted
-from jjq.model import SWAP, StagedFile, TopicRow, is_hidden, visible_name
+from jjq.model import TopicRow, is_hidden
 from jjq.pipe_settings import PipeSettings, describe_rebuild
-from jjq.plans.copies import RecordScan, stage_records
 from jjq.plans.preconditions import may_copy_again
 from jjq.scans.history import numbered_from
 from jjq.storage.context import Context
@@ -115,7 +108,7 @@ def begin(context: Context, pipe: PipeRow, changes: dict[str, Any], accept_loss:
                     return
                 raise in_progress_error(pipe.name)
     except (DataLoss, InvalidArgument, TopicDeleted):
-        _discard_draft(context, dead_letter_draft.id)
+        discard_draft(context, dead_letter_draft.id)
         raise
 
 
@@ -320,7 +313,7 @@ def create_draft(context: Context, hidden_pipe: PipeRow, schema: pa.Schema) -> T
         pipes=users,
     )
     if not PipeCatalog(context.catalog.driver).set_target(hidden_pipe, row.id):
-        _discard_draft(context, row.id)
+        discard_draft(context, row.id)
         raise PipeConflict
     return row
 
@@ -351,7 +344,7 @@ def finish(context: Context, hidden_pipe: PipeRow) -> None:
     for gap in _GAPS:
         try:
             with contextlib.ExitStack() as copies:
-                final_drafts = {row.id: _move_past_used_offsets(context, row, gap, copies) for row in drafts}
+                final_drafts = {row.id: raise_offsets(context, open_topic, row, gap, copies) for row in drafts}
                 table_id = final_drafts[hidden_pipe.target_id].id if hidden_pipe.target_id else None
                 in_same_transaction = functools.partial(hand_over, table_id)
                 swap.swap(
@@ -366,45 +359,7 @@ def finish(context: Context, hidden_pipe: PipeRow) -> None:
             if not may_copy_again(error) or gap == _GAPS[-1]:
                 raise
     for topic_id in {dead_letter_draft.id, *(row.id for row in drafts)}:
-        _discard_draft(context, topic_id)
-
-
-def _move_past_used_offsets(context: Context, draft: TopicRow, gap: int, cleanup: contextlib.ExitStack) -> TopicRow:
-    """Returns the draft, or a copy with higher offsets if the draft would reuse offsets that readers may have passed.
-
-    The copy starts `gap` offsets after the present topic's end. `cleanup` deletes it unless it has been swapped in.
-    """
-    name = visible_name(draft.name)
-    old_topic = context.catalog.topic(name)
-    end_offsets = used_end_offsets(old_topic, open_topic(context, old_topic).offsets()) if old_topic else []
-    if not reuses_offsets(draft, end_offsets):
-        return draft
-    source = open_topic(context, context.topic_row(draft.id))
-    state = {SWAP: draft.swap._replace(pipes=()).to_stored_fields()}  # so that maintenance removes it after a crash
-    schema = without_deleted(source.schema) if source.key else source.schema
-    copy = topics.create(
-        context,
-        draft_name(name),
-        draft.partitions,
-        schema,
-        exist_ok=False,
-        settings={},
-        defaults=source.config,
-        earlier_key_fields=topics.key_fields(source.row),
-        stored_state=state,
-    )
-    cleanup.callback(_discard_draft, context, copy.id)
-    copy = start_at(context, copy, [end + gap for end in end_offsets])
-    records = RecordScan(source, ReadPoint.of(source)._end_positions())
-    files = list[StagedFile]()
-    # The copy can share the draft's segments but not its base snapshots, so a base requires rewriting the records.
-    if source._base_snapshots():
-        stage_records(lambda: EngineStage(context), open_topic(context, copy), records.read_for_copy(), files)
-    slices = [log_slice for part in records.plan() for log_slice in part.pieces]
-    if slices:
-        fill(context, open_topic, copy.id, draft.id, files or slices)
-        objects.share(context, [draft.id], copy.id)
-    return copy
+        discard_draft(context, topic_id)
 
 
 def _compare_outputs(
@@ -515,15 +470,7 @@ def cancel(context: Context, hidden_pipe: PipeRow) -> None:
     PipeCatalog(context.catalog.driver).drop(hidden_pipe)
     for draft_id in (hidden_pipe.target_id, hidden_pipe.rebuild.dead_id):
         if draft_id:
-            _discard_draft(context, draft_id)
-
-
-def _discard_draft(context: Context, topic_id: str) -> None:
-    """Deletes a draft, unless it has been swapped in."""
-    row = context.catalog.topic_by_id(topic_id)
-    if row is not None and is_hidden(row.name):
-        with contextlib.suppress(TopicDeleted):
-            topics.delete(context, row)
+            discard_draft(context, draft_id)
 
 
 def in_progress_error(name: str) -> InvalidArgument:

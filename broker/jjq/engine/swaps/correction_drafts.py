@@ -79,8 +79,8 @@ def used_end_offsets(old_topic: TopicRow, offsets: Sequence[PartitionOffsets]) -
 
 
 def reuses_offsets(draft: TopicRow, end_offsets: Sequence[int]) -> bool:
-    start_offsets = initial_start_offsets(draft) or [0] * draft.partitions
-    return any(start < end for start, end in zip(start_offsets, end_offsets, strict=False))
+    start_offsets = dict(enumerate(initial_start_offsets(draft)))
+    return any(start_offsets.get(partition, 0) < end for partition, end in enumerate(end_offsets[: draft.partitions]))
 
 
 def with_former_end_offsets(tx: Statements, old_topic: TopicRow, new_topic: TopicRow) -> TopicRow:

@@ -39,6 +39,7 @@ from jjq.engine.swaps.correction_drafts import (
 )
 from jjq.engine.swaps.drafts import OpenTopic, stage_for_draft
 from jjq.engine.swaps.hidden_topics import draft_to_swap, earlier_name, erase_after_rename
+from jjq.engine.swaps.raised_drafts import discard_draft, raise_offsets, starts_too_low
 from jjq.engine.swaps.renamed_rows import (
     COPY_OF_REPLACED,
     OffsetsOf,
@@ -242,7 +243,7 @@ def swap_once(
     """Adds the batch's staged files to the draft `name`, and swaps the draft in. See `Store.swap_topic`."""
     draft_row = draft_to_swap(context, name)
     if not (batch.staged or draft_row.swap.copied):
-        return _swap_once(context, draft_row, expected, batch)
+        return _swap_replacement(context, open_topic, draft_row, expected, batch)
     # A failure deletes the draft, or a retry would add the rows to it again.
     with _discarding_on_error(context, draft_row):
         staged_files = batch.staged
@@ -251,7 +252,7 @@ def swap_once(
         if not draft_row.swap.copied:
             context.sink.discard([file for file in staged_files if file not in files])
             staging.commit(context, CommitRequest(files))
-            return _swap_once(context, draft_row, expected, batch)
+            return _swap_replacement(context, open_topic, draft_row, expected, batch)
         unused_files = [*files, *(file for file in staged_files if file not in files)]
         try:
             return _swap_once(
@@ -264,6 +265,22 @@ def swap_once(
         finally:
             with contextlib.suppress(JjqError):
                 context.sink.discard(unused_files)  # unless they were committed
+
+
+def _swap_replacement(
+    context: Context, open_topic: OpenTopic, draft_row: TopicRow, expected: TopicOffsets | None, batch: CommitRequest
+) -> TopicRow:
+    """Swaps in a draft that replaces all rows, or its copy if the draft's own offsets are too low."""
+    try:
+        return _swap_once(context, draft_row, expected, batch)
+    except CommitConflict as error:
+        if not (Precondition.NO_NEW_RECORDS.has_failed(error) and starts_too_low(context, open_topic, draft_row)):
+            raise
+    with contextlib.ExitStack() as cleanup:
+        new_topic = _swap_once(context, raise_offsets(context, open_topic, draft_row, 0, cleanup), expected, batch)
+    with contextlib.suppress(JjqError):  # maintenance removes an abandoned draft
+        discard_draft(context, draft_row.id)
+    return new_topic
 
 
 def _swap_once(

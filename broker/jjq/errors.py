@@ -318,6 +318,12 @@ class StoreFormat(JjqError):
     code = "store_format"
 
 
+class ProtocolMismatch(JjqError):
+    """The client and the broker are releases with different protocols. The broker has not run the request."""
+
+    code = "protocol_mismatch"
+
+
 class WriterConflict(JjqError):
     """A batch conflicts with the writer's last commit; see `jjq writer reset`."""
 

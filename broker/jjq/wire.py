@@ -10,7 +10,6 @@ from __future__ import annotations
 import codecs
 import json
 import struct
-from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from datetime import UTC, date, datetime, time, timedelta
@@ -19,14 +18,15 @@ from typing import Any, NamedTuple
 
 import pyarrow as pa
 
+import jjq
 from jjq import errors
-from jjq.base.checks import short_repr
+from jjq.base.checks import check_int, short_repr
 from jjq.base.offset_ranges import ranges_after
 from jjq.classes.json_dicts import RowWithJson, with_json_names
-from jjq.errors import InvalidArgument, JjqError
+from jjq.errors import InvalidArgument, JjqError, ProtocolMismatch
 from jjq.model import ChannelRow, Record, Slice
 
-PROTOCOL = 1
+PROTOCOL = 2  # raise it when a message changes; clients and brokers work together only if their numbers are equal
 PORT = 4750
 TOKEN_HEADER = "authorization"  # noqa: S105 - as in HTTP: `Bearer <token>`
 # A staged write may have these extra columns.
@@ -139,7 +139,10 @@ def decode(data: bytes | pa.Buffer) -> Any:
             case "$u":
                 return tuple(value)
             case "$m":
-                return _unwrap_mapping(value)
+                return dict(value)
+            case "$j":
+                row, json_names = value
+                return with_json_names(dict(row), list(json_names))
         return json_object
 
     try:
@@ -147,6 +150,55 @@ def decode(data: bytes | pa.Buffer) -> Any:
         return decoder.decode(text.removeprefix(codecs.BOM_UTF8).decode("utf-8", "surrogatepass"))
     except (TypeError, ValueError, OverflowError, ArithmeticError, RecursionError) as error:
         raise InvalidArgument(f"invalid jjq message: {error}") from error
+
+
+def encode_request(fields: Mapping[str, Any]) -> bytes:
+    """Encodes a command or ticket, with the protocol's number."""
+    return encode({**fields, "protocol": PROTOCOL})
+
+
+def encode_action(body: Mapping[str, Any]) -> bytes:
+    """Encodes the body of an action, with the protocol's number among its `args`.
+
+    gRPC reconnects unnoticed, so any request may reach a broker of another release. Every release rejects an unknown
+    argument before it runs the action.
+    """
+    return encode({**body, "args": {**body["args"], "protocol": PROTOCOL}})
+
+
+def check_protocol(fields: Mapping[str, Any], *, is_required: bool = False) -> dict[str, Any]:
+    """Returns a request's fields without the protocol's number. Raises ProtocolMismatch if it is not this broker's."""
+    other_fields = dict(fields)
+    protocol = other_fields.pop("protocol", 1 if is_required else PROTOCOL)
+    if protocol != PROTOCOL:
+        raise mismatch_error(client=Release(check_int(protocol, "protocol", 1)), broker=Release.current())
+    return other_fields
+
+
+class Release(NamedTuple):
+    """One end of a connection. `version` is None if that end has not said it."""
+
+    protocol: int
+    version: str | None = None
+
+    @classmethod
+    def current(cls) -> Release:
+        return cls(PROTOCOL, jjq.__version__)
+
+    def __str__(self) -> str:
+        version = self.version or ("0.17.0 or earlier" if self.protocol == 1 else None)
+        return f"protocol {self.protocol}" if version is None else f"protocol {self.protocol} (jjq {version})"
+
+
+def mismatch_error(*, client: Release, broker: Release, url: str | None = None) -> ProtocolMismatch:
+    """Returns the error that names both releases, and the end to upgrade."""
+    outdated_end, newer = ("client", broker) if client.protocol < broker.protocol else ("broker", client)
+    return ProtocolMismatch(
+        f"the broker{f' at {url}' if url else ''} uses {broker}, but this client uses {client}; upgrade the "
+        f"{outdated_end}{f' to jjq {newer.version}' if newer.version else ''}",
+        client_protocol=client.protocol,
+        broker_protocol=broker.protocol,
+    )
 
 
 class OneValue(NamedTuple):
@@ -225,26 +277,10 @@ def wrap_value(value: Any) -> Any:
 
 
 def _wrap_row(row: dict[str, Any]) -> Any:
-    """Wraps a record's value. A column that has JSON fields is listed twice, first with null.
-
-    Released clients accept no further member in a record or a mapping, but keep the last value of a repeated key.
-    """
-    if not isinstance(row, RowWithJson):
-        return wrap_value(row)
-    pairs = []
-    for name, value in row.items():
-        if name in row.json_names:
-            pairs.append([name, None])
-        pairs.append([name, wrap_value(value)])
-    return {"$m": pairs}
-
-
-def _unwrap_mapping(pairs: Sequence[Any]) -> dict[Any, Any]:
-    mapping = dict(pairs)
-    if len(mapping) == len(pairs):
-        return mapping
-    name_counts = Counter(name for name, _ in pairs)
-    return with_json_names(mapping, [name for name, count in name_counts.items() if count > 1])
+    """Wraps a record's value, with the names of its columns that have JSON fields."""
+    if isinstance(row, RowWithJson):
+        return {"$j": [wrap_value(row), list(row.json_names)]}
+    return wrap_value(row)
 
 
 def pack_records(records: Sequence[Record]) -> list[Any]:
@@ -356,6 +392,7 @@ def pack_error(error: JjqError, store: str) -> dict[str, Any]:
         "details": json.loads(json.dumps(details, default=str)),
         "retryable": error.retryable,
         "settled": error._settled,
+        **Release.current()._asdict(),
     }
 
 
@@ -423,7 +460,7 @@ class Ticket:
     target_bytes: int
 
     def pack(self) -> bytes:
-        return encode(
+        return encode_request(
             {
                 "topic_id": self.topic_id,
                 "schema": pack_schema(self.schema),

@@ -8,7 +8,7 @@ NAMES = [
     "InvalidArgument", "InvalidName", "JjqError", "KeyMoved",
     "LostRange", "MaintenanceReport", "ObjectInfo", "ObjectStoreUnavailable", "OffsetOutOfRange", "PartitionLag", "PartitionOffsets",
     "PipeExists", "PipeInfo", "PipeNotFound", "Position",
-    "PositionRange", "Positions", "Problem", "Producer", "PubSub", "PushFuture", "ReadPoint", "Record", "RecordTooLarge",
+    "PositionRange", "Positions", "Problem", "Producer", "ProtocolMismatch", "PubSub", "PushFuture", "ReadPoint", "Record", "RecordTooLarge",
     "RegistryUnavailable", "RepairReport", "SchemaMismatch", "SegmentInfo", "Slice", "Stage", "StagedFile", "StagedFileMissing", "StaleChange", "Store",
     "StoreClosed", "StoreError", "StoreFormat", "StoreNotFound", "StoreReadOnly", "Subscriber", "SubscriberBusy",
     "SubscriberExists", "SubscriberNotFound", "TooManyRequests", "Topic", "TopicConfig", "TopicDeleted", "TopicExists",

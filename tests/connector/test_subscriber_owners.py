@@ -118,7 +118,7 @@ def test_broker_limits_only_other_queries_than_the_foreach_batch_job(job, broker
     with jjq.connect(broker["broker"], token=broker["token"]) as remote:
         positions = remote.backend.writer_positions()
         assert positions.owners(["job"], job.start().id) == []
-        assert positions.owners(["job"]) == []  # as an older client asks
+        assert positions.owners(["job"]) == []  # without a query ID
         assert [owner.subscribers for owner in positions.owners(["job"], "trial")] == [["job"]]
 
 

@@ -192,7 +192,7 @@ def test_delta_properties_that_need_a_key_are_warned_of_once(store, caplog, prop
     assert len(caplog.records) == warning_count
 
 
-def test_request_of_an_older_client_adds_no_key(store):
+def test_backend_alone_adds_no_key(store):
     store.create_topic("t", schema={"id": int}).push({"id": 1})
     with pytest.raises(jjq.InvalidArgument):
         store.backend.alter_topic("t", None, None, {"key": "id"}, None)

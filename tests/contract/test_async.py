@@ -304,15 +304,15 @@ def test_delivery_received_by_a_cancelled_wait_comes_next(store: jjq.Store, topi
 
 def requests_of(handle: Any) -> int:
     """The client's broker requests so far, including this one. Zero for an embedded store."""
-    remote = isinstance(handle, RemoteChannel | RemotePubSub)
+    remote = isinstance(handle, RemotePubSub)
     return next(handle._session.connection._numbers) if remote else 0
 
 
 def test_wait_after_a_cancelled_wait_reuses_its_request(
-    store: jjq.Store, topic: jjq.Topic, reopen: Reopen, monkeypatch: pytest.MonkeyPatch
+    store: jjq.Store, reopen: Reopen, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection, "_WAIT_MAIN_S", 30.0)  # keeps requests open until a record arrives
-    channel, other = store.channel("letters", "work", create=True, max_in_flight=1), reopen()
+    other = reopen()
     subscription = store.pubsub(ignore_subscribe_messages=True)
     subscription.subscribe("news")
 
@@ -327,15 +327,7 @@ def test_wait_after_a_cancelled_wait_reuses_its_request(
         found = await meanwhile(first(handle, 1), act, sleeps(handle))
         return found, requests_of(handle) - before
 
-    def push() -> None:
-        other.topic("letters").push(b"d")
-
-    for _ in range(3):
-        channel.ack_many(channel.receive())
-    if remote := isinstance(channel, RemoteChannel):  # a current broker ends a channel's cancelled request instead
-        channel._session.features = channel._session.features._replace(releases=False)
-    [delivery], asked = asyncio.run(run(channel, push))
-    assert (delivery.record.value, asked) == (b"d", 2 if remote else 0)
+    remote = isinstance(subscription, RemotePubSub)
     [message], asked = asyncio.run(run(subscription, lambda: other.publish("news", b"1")))
     assert (message["data"], asked) == (b"1", 2 if remote else 0)
     subscription.close()

@@ -191,11 +191,10 @@ def test_copy_of_a_value_is_restored(store):
     assert record._replace(value={**record.value, "extra": "{}"}).to(Event) == Event(DETAILS, {})
 
 
-def test_json_columns_are_listed_twice_in_flight_messages():
-    """Clients of release 0.15.0 parse only those columns, and its brokers send them so."""
+def test_flight_messages_name_the_json_columns():
     record = jjq.Record("t", 0, 0, 0, None, None, with_json_names({"id": 1, "details": "{}"}, ["details"]))
     message = wire.encode(wire.pack_records([record]))
-    assert json.loads(message)[0][-1] == {"$m": [["id", 1], ["details", None], ["details", "{}"]]}
+    assert json.loads(message)[0][-1] == {"$j": [{"$m": [["id", 1], ["details", "{}"]]}, ["details"]]}
     assert wire.unpack_records(wire.decode(message)) == [record]
 
 

@@ -7,8 +7,7 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.api.features import Features
-from jjq.plans import segment_reuse
+from jjq.plans import edits, partial_swap, restoring, segment_reuse
 from jjq.plans.copies import RecordScan
 from tests.support.kept_segments import METADATA, ROWS, add_segment, checksums, contents, day, load
 from tests.support.kept_segments import start as start_edits
@@ -169,8 +168,8 @@ def correct(store, draw):
         )
     elif kind == "edit" and topic.schema.names == ["n"]:
         rows = topic.read(metadata=METADATA, where=where).read_all().to_pylist()
-        edits = [(row["_partition"], row["_offset"], draw.choice([None, -row["n"]])) for row in rows]
-        start_edits(store, edits, pa.array([], pa.int32()))()
+        changes = [(row["_partition"], row["_offset"], draw.choice([None, -row["n"]])) for row in rows]
+        start_edits(store, changes, pa.array([], pa.int32()))()
     else:
         rows = [dict.fromkeys(topic.schema.names) | {"n": n, "_key": b"%d" % n} for n in chosen]
         for row in rows if kind == "dated" else ():
@@ -195,10 +194,20 @@ def outcome(store, seed):
     return found
 
 
+class Everything:
+    def __contains__(self, _):
+        return True
+
+
+def copy_every_slice(store, draft, records, files, changed_slices=(), *arguments, **options):
+    return segment_reuse.copy_records(store, draft, records, files, Everything(), *arguments, **options)
+
+
 @pytest.mark.sampled(10)
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 30))])
 def test_kept_segments_give_the_same_records_as_a_plain_copy(store, monkeypatch, seed):
     monkeypatch.setattr(segment_reuse, "_REQUEST_FILES", 7)
     kept = outcome(store, seed)
-    monkeypatch.setattr(type(store.backend), "features", lambda _: Features(keeps_segments=False))
+    for module in (edits, partial_swap, restoring):
+        monkeypatch.setattr(module, "copy_records", copy_every_slice)
     assert kept == outcome(store, seed)

@@ -120,7 +120,7 @@ def test_cancelled_receives_use_no_attempts(store, closes):
 def test_long_reason_is_shortened_and_escaped_in_the_log(store, topic, method, backend, caplog):
     caplog.set_level("INFO", "jjq")
     channel, reason = store.channel("letters", "work", create=True, max_attempts=1), "\n\x1b" + "e" * 5000
-    if backend == "broker":  # an older client sends all of it
+    if backend == "broker":  # another Flight client may send all of it
         channel._settle(channel.receive(), {"reject": "rejected", "requeue": "requeued"}[method], reason=reason)
     else:
         getattr(channel.receive()[0], method)(reason=reason)

@@ -331,35 +331,3 @@ def test_a_restarted_broker_writes_only_the_missing_parts(store, monkeypatch, wr
     assert len(attempts) == 2
     assert [(each.start, each.end) for each in second.ranges] == [(each.end, 2 * each.end) for each in first.ranges]
     assert sorted(values(topic)) == sorted(KEYS * 2)
-
-
-@linux
-@pytest.mark.parametrize("is_reply_lost", [False, True])
-def test_wide_pushes_continue_after_the_broker_is_rolled_back(store, monkeypatch, is_reply_lost):
-    """A broker of release 0.8.0 refuses a batch for several partitions of a directory store."""
-    from pyarrow import flight
-
-    from jjq.api.features import Features
-    from jjq.client.log import AppendStreams
-
-    topic, send = store.create_topic("t", partitions=4), AppendStreams._send
-
-    def lose_reply(*arguments):
-        monkeypatch.setattr(AppendStreams, "_send", send)
-        raise flight.FlightUnavailableError("lost")
-
-    def refuse(_):
-        raise jjq.errors.InvalidArgument("this broker takes one partition per batch")
-
-    with connected(store) as client:
-        remote = client.topic("t")
-        push(remote)
-        monkeypatch.setattr("jjq.server.flight.streams._parse_row_counts", refuse)
-        monkeypatch.setattr("jjq.server.flight.actions.Features", lambda: Features(resumes_parts=False))
-        if is_reply_lost:  # the newer broker may have written it, so it must not be sent again in another form
-            monkeypatch.setattr(AppendStreams, "_send", lose_reply)
-            with pytest.raises(jjq.errors.InvalidArgument) as raised:
-                push(remote)
-            assert raised.value.outcome == "unknown"
-        push(remote)
-    assert sorted(values(topic)) == sorted(KEYS * 2)

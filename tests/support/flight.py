@@ -61,6 +61,11 @@ class RunningServer:
         self.store.close()
 
 
+def numbered(args: dict[Any, Any]) -> dict[Any, Any]:
+    """Add the protocol's number, which the `args` of a session need."""
+    return args | {"protocol": wire.PROTOCOL}
+
+
 def failure(ask: Callable[[], object]) -> flight.FlightError | None:
     try:
         ask()

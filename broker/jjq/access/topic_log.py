@@ -164,9 +164,6 @@ class TopicLog(DefinitionSource, Protocol):
     def past_state(self, topic: TopicState, ts_us: int) -> PastState:
         """The topic just before a time, once the writes that were running then have ended."""
 
-    def has_versions(self) -> bool:
-        return True
-
     def versions(self, count: int | None = None, newest: int | None = None) -> list[Version]:
         """The last `count` versions of the topic's table up to a number, newest first.
 
@@ -175,9 +172,6 @@ class TopicLog(DefinitionSource, Protocol):
 
     def version_details(self, oldest: int = 0, statement_id: str | None = None) -> dict[int, WriteDetails]:
         """The details of the table's versions from the number `oldest` on, or of the one that a statement wrote."""
-
-    def has_feed_versions(self) -> bool:
-        return True
 
     def feed_versions(
         self, after: int | Mapping[int, int], count: int, *, record: bool = False, with_times: bool = False
@@ -192,7 +186,7 @@ class TopicLog(DefinitionSource, Protocol):
         """Returns the end offsets of the records visible before a time, and whether they are known to be exact."""
 
     def failovers(self) -> list[Failover]:
-        """See `Storage.failovers`. An older broker reports none."""
+        """See `Storage.failovers`."""
 
     def for_topic(self, row: TopicRow) -> TopicLog:
         """The log of another topic in the same store."""
@@ -230,14 +224,6 @@ class TopicLog(DefinitionSource, Protocol):
 
     def reads_tables(self, *, skip: bool) -> bool:
         """Whether to use the next methods rather than scan the log, given the policy for data loss."""
-        return True
-
-    def extends_tables(self) -> bool:
-        """Whether `read_table` knows the fields of a request from `deletes` on. Older brokers would ignore them."""
-        return True
-
-    def reads_change_feeds(self) -> bool:
-        """Whether `read_table` knows the field `changes`."""
         return True
 
     def snapshots(self) -> list[TableSnapshot]:

@@ -17,7 +17,6 @@ from jjq.api.consume.groups import GroupInfo
 from jjq.api.consume.pubsub import PubSub
 from jjq.api.consume.subscriber import Subscriber
 from jjq.api.dry_run import DryRunTopic
-from jjq.api.features import Features
 from jjq.api.jobs import Jobs
 from jjq.api.pipes import Pipes
 from jjq.api.topic import Topic
@@ -183,9 +182,6 @@ class Backend(Protocol):
 
     def read_staged_keys(self, staged: Sequence[StagedFile]) -> Iterator[pa.RecordBatch]:
         """Yields the record keys of staged files as `STAGED_KEYS`, some perhaps twice. `Store` has no such method."""
-
-    def features(self) -> Features:
-        return Features()
 
     def end_statement(self, statement_id: str, topic_ids: Sequence[str]) -> None:
         """Removes a statement's uncommitted files from these topics, and lets maintenance remove any others."""

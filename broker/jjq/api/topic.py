@@ -29,7 +29,7 @@ from jjq.api import first_rows, notebook, polars_scan
 from jjq.api.handle import HidesInternals
 from jjq.api.options import PushManyOptions, ReadOptions, TableOptions
 from jjq.base.checks import check_bool, check_int, check_version
-from jjq.base.clock import check_seek_time_us, format_iso
+from jjq.base.clock import check_seek_time_us
 from jjq.base.single_columns import unwrap_column
 from jjq.base.suggestions import add_key_hint, check_keywords, suggest_keywords
 from jjq.columns.buffers import Key, key_to_bytes
@@ -49,7 +49,6 @@ from jjq.history.continuation import CopiedPartition
 from jjq.history.swap_record import BackdatedRange
 from jjq.history.versions import Version, WriteDetails, check_statement_id
 from jjq.model import (
-    LogPosition,
     PartitionOffsets,
     Position,
     PositionRange,
@@ -57,7 +56,6 @@ from jjq.model import (
     Record,
     SegmentInfo,
     Slice,
-    TablePart,
     TopicRow,
     make_position,
 )
@@ -66,7 +64,7 @@ from jjq.scans.backdated import OffsetInterval, offset_ranges_by_time, plan_offs
 from jjq.scans.change_feed import open_feed
 from jjq.scans.listing import list_versions, warn_of_newer_records
 from jjq.scans.lookups import ordered_rows
-from jjq.scans.planning import omitted_base_rows, plan
+from jjq.scans.planning import omitted_base_rows
 from jjq.scans.reading import open_scan, resolve_and_check
 from jjq.scans.scan import Scan, check_selection
 from jjq.scans.shared_lookups import Lookup
@@ -96,8 +94,8 @@ class Topic(HidesInternals, TableSource, PushTarget):
         "check_producer_timestamps", "check_records", "check_size", "choose", "deletion", "directory", "most_at_once",
         "plain", "past_state", "plan_read", "push_chosen", "read_table", "reader", "refresh_before_rounding",
         "retry_schema", "row", "select", "sized_snapshots", "snapshot_outlines", "stamps", "table_snapshots",
-        "uses_snapshots", "read_latest", "table_parts", "pinned", "set_following",
-        "follow", "refresh_for_write", "stay", "successor_row", "begin_copy",
+        "uses_snapshots", "pinned", "set_following",
+        "refresh_for_write", "stay", "successor_row", "begin_copy",
         "feed_versions", "visible_ends", "note_backdated", "version_details", "check_delay",
     })  # fmt: skip
 
@@ -537,8 +535,7 @@ class Topic(HidesInternals, TableSource, PushTarget):
         self._log.note_backdated(spans, if_carried)
 
     def set_following(self, subscriber: str, follows: bool) -> None:
-        if follows or self._log.has_versions():
-            self._log.set_following(subscriber, follows)
+        self._log.set_following(subscriber, follows)
 
     def change_feed(
         self,
@@ -846,43 +843,6 @@ class Topic(HidesInternals, TableSource, PushTarget):
     def unpause(self) -> None:
         """Resumes delivery by the topic's channels."""
         self._channels_log().set_paused(False)
-
-    # The reads that release 0.4.0 offered to connectors
-
-    def read_latest(
-        self,
-        start: Any,
-        end: Any,
-        columns: Sequence[str] | None,
-        metadata: Sequence[str] | None,
-        partitions: Sequence[int] | None,
-        on_data_loss: str,
-        times: Mapping[int, int] | None = None,
-    ) -> pa.RecordBatchReader:
-        # Reads the latest row of each key, which a scan calls the current rows.
-        # `times` maps partitions to the producer times, in microseconds, at which the read ends.
-        scan = Scan(self, start, end, columns, metadata, partitions, current=True, skip=skips_loss(on_data_loss))
-        if times:
-            scan = self._ending_at(scan, end, times)
-        _, rows = open_scan(scan)
-        return rows
-
-    def table_parts(
-        self, start: Any, end: Any, last: Any, chosen: Sequence[int], skip: bool, times: Mapping[int, int]
-    ) -> dict[int, TablePart]:
-        scan = Scan(self, start, end, partitions=chosen, current=True, skip=skip)
-        scan = self._ending_at(scan, last, times)
-        return {part.rows.partition: part.rows for part in plan(scan, LogAccess(self, skip))}
-
-    def _ending_at(self, scan: Scan, end: Any, times: Mapping[int, int]) -> Scan:
-        """Ends a scan at the offsets `end`, and at any producer times."""
-        offsets = self.offsets()
-        end_offsets = self.resolve(end, end=True)
-        end_positions = {
-            bounds.partition: LogPosition(end_offsets[bounds.partition], bounds.lineage) for bounds in offsets
-        }
-        end_times = {partition: format_iso(time_us) for partition, time_us in times.items()}
-        return replace(scan, end=end_times or scan.end, ends=end_positions)
 
 
 def _is_unfiltered(scan: Scan) -> bool:

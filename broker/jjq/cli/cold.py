@@ -105,9 +105,8 @@ def _show_status(cli: Invocation, cold_status: dict[str, Any]) -> int:
         "cold": output.size(cold_status["cold_bytes"]),
         "backlog": f"{output.size(cold_status['backlog_bytes'])} in {output.count(cold_status['backlog_files'], 'file')}",
         "awaiting deletion": output.size(cold_status["dead_bytes"]),
+        "grace period": format_duration(cold_status["grace_us"]),
     }
-    if "grace_us" in cold_status:  # older brokers do not report it
-        summary["grace period"] = format_duration(cold_status["grace_us"])
     rows = [
         {
             "TOPIC": topic["name"],

@@ -65,7 +65,7 @@ def stats_blocks(stats: Stats, *, busiest_first: bool = False) -> list[output.Bl
     topics = stats["topics"]
     subscribers = stats["subscribers"]
     channels = stats["channels"]
-    groups = stats.get("groups", [])  # older brokers have none
+    groups = stats["groups"]
     if busiest_first:
         groups = sorted(groups, key=lambda group: -group["records"])
         topics = sorted(topics, key=lambda topic: -(topic["records_per_s"] or 0))
@@ -75,13 +75,13 @@ def stats_blocks(stats: Stats, *, busiest_first: bool = False) -> list[output.Bl
     return [
         "\n".join(_heading_lines(stats)),
         output.Table([_topic_row(topic) for topic in topics]),
-        output.Table([_hidden_row(topic) for topic in (*stats.get("hidden", []), *stats.get("retired", []))]),
+        output.Table([_hidden_row(topic) for topic in (*stats["hidden"], *stats["retired"])]),
         output.Table([_subscriber_row(subscriber) for subscriber in subscribers]),
         output.Table([_channel_row(channel) for channel in channels]),
         output.Table([_group_row(group) for group in groups]),
-        output.Table(list(map(_transaction_row, stats.get("transactions", [])))),
-        *pipe_blocks(stats.get("pipes", [])),
-        *job_blocks(stats.get("jobs", [])),
+        output.Table(list(map(_transaction_row, stats["transactions"]))),
+        *pipe_blocks(stats["pipes"]),
+        *job_blocks(stats["jobs"]),
         "\n".join(f"subscribed: {output.printable_text(names)}" for names in subscriptions),
         _describe_hot_store(stats["hot"]),
         _describe_lookups(stats["hot"]),
@@ -249,9 +249,9 @@ def _channel_row(channel: Stats) -> dict[str, object]:
 
 
 def _describe_lookups(hot: Stats) -> str:
-    """Describe the lookups by key of the process that took the snapshot. Older brokers do not count them."""
-    hits = hot.get("lookup_hits", 0)
-    misses = hot.get("lookup_misses", 0)
+    """Describe the lookups by key of the process that took the snapshot."""
+    hits = hot["lookup_hits"]
+    misses = hot["lookup_misses"]
     if not hits + misses:
         return ""
     return f"lookups: {output.count(hits, 'key')} from decoded copies, {misses:,} from the store"

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from jjq.api.features import require
 from jjq.cli import output
 from jjq.cli.invocation import Invocation
 from jjq.cli.job_tables import reader_blocks
@@ -30,7 +29,6 @@ def status(cli: Invocation, topic: str | None, problems: bool) -> int:
     """
     with cli.open() as store:
         reports = _permitted_stats(store) if topic is None else [store.stats(topic)]
-    require(all("readers" in stats for stats in reports), "list the status of its readers")
     readers_by_id = {(reader["kind"], reader["id"]): reader for stats in reports for reader in stats["readers"]}
     readers = [reader for reader in readers_by_id.values() if reader["problems"] or not problems]
     readers.sort(key=lambda reader: (not reader["problems"], reader["name"], reader["id"]))

@@ -498,12 +498,8 @@ def _format_replaced(topic: dict[str, Any]) -> str:
 def _list_consumers(store: jjq.Store, topic: str) -> dict[str, Any]:
     if is_hidden(topic):
         return {"groups": [], "subscribers": [], "channels": []}
-    try:
-        groups = [info.name for info in store.groups(topic)]
-    except jjq.InvalidArgument:  # the broker is of version 0.3.0 or older
-        groups = [info["name"] for info in store.stats(topic).get("groups", ())]
     return {
-        "groups": groups,
+        "groups": [info.name for info in store.groups(topic)],
         "subscribers": [subscriber.name for subscriber in store.subscribers(topic)],
         "channels": [channel.name for channel in store.channels(topic)],
     }

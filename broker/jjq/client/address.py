@@ -69,7 +69,10 @@ class Address:
 
 
 def broker_error_of(error: Exception) -> JjqError | None:
-    """Returns the jjq error that the broker sent inside a Flight error, or None for a connection failure."""
+    """Returns the jjq error that the broker sent inside a Flight error, or None for a connection failure.
+
+    Any error from a broker of another protocol is a ProtocolMismatch. The errors of protocol 1 have no number.
+    """
     reply = getattr(error, "extra_info", None)
     if reply:
         try:
@@ -77,6 +80,9 @@ def broker_error_of(error: Exception) -> JjqError | None:
         except InvalidArgument:
             return None
         if isinstance(packed_error, dict) and "code" in packed_error:
+            broker = wire.Release(packed_error.get("protocol", 1), packed_error.get("version"))
+            if broker.protocol != wire.PROTOCOL:
+                return wire.mismatch_error(client=wire.Release.current(), broker=broker, url=packed_error.get("url"))
             return wire.unpack_error(packed_error)
     return None
 

@@ -16,7 +16,6 @@ from jjq.api.consume.channel import MAX_IN_FLIGHT, Channel
 from jjq.api.consume.groups import GroupInfo, unpack_group
 from jjq.api.consume.pubsub import PubSub
 from jjq.api.consume.subscriber import Subscriber
-from jjq.api.features import Features, require
 from jjq.api.handle import embedded_only
 from jjq.api.topic import Topic
 from jjq.base.clock import now_us
@@ -24,7 +23,7 @@ from jjq.client import objects, staging
 from jjq.client.channel import RemoteChannel
 from jjq.client.connection import ANSWER_S, Connection
 from jjq.client.direct_read import LocalFiles
-from jjq.client.filters import pack_where, supported_form
+from jjq.client.filters import pack_where
 from jjq.client.jobs import RemoteJobs
 from jjq.client.pipes import RemotePipes
 from jjq.client.pubsub import RemotePubSub
@@ -34,8 +33,6 @@ from jjq.client.subscriber import RemoteSubscriber
 from jjq.client.topic import RemoteReader, RemoteTopicLog, unpack_topic
 from jjq.client.views import RemoteViews
 from jjq.client.writer_positions import RemoteWriterPositions
-from jjq.errors import InvalidArgument
-from jjq.filters.language import MAX_REDACTION_CHARACTERS
 from jjq.history.queries import QueryInfo
 from jjq.model import (
     Commit,
@@ -107,9 +104,6 @@ class Client(Backend):
         settings: dict[str, Any],
         changed_columns: pa.Schema | None,
     ) -> Topic:
-        optional_args: dict[str, Any] = (
-            {} if changed_columns is None else {"change_columns": wire.pack_schema(changed_columns)}
-        )
         return self._topic(
             self.connection.act(
                 "alter_topic",
@@ -117,7 +111,7 @@ class Client(Backend):
                 partitions=partitions,
                 add_columns=wire.pack_schema(added_columns),
                 settings=settings,
-                **optional_args,
+                change_columns=wire.pack_schema(changed_columns),
             )
         )
 
@@ -133,21 +127,16 @@ class Client(Backend):
     def swap_topic(self, name: str, expected: TopicOffsets | None, batch: CommitRequest) -> Topic:
         """Gives the draft `name` its visible name. `batch` has the writer and staged files to commit with the swap."""
         args: dict[str, Any] = dict(zip(("writer_id", "batch_id", "query_id"), batch.writer or (), strict=False))
-        if batch.writer is not None:
-            args["writer_id"] = self._session.writer_name(batch.writer[0])
         if expected is not None:
             offsets = [[bounds.partition, bounds.start, bounds.end, bounds.lineage] for bounds in expected.partitions]
             args |= {"expected_id": expected.id, "expected": offsets}
         if batch.staged:
-            require(self.features().loads, "add staged files in a swap")
             args |= {"staged": [file.to_json() for file in batch.staged], "answer_s": COPY_S}
-        if batch.change and self._session.features.versions:
+        if batch.change:
             args["change"] = [batch.change.operation, batch.change.removed]
-        if batch.details and self._session.features.version_details:
+        if batch.details:
             args["details"] = list(batch.details)
-        return self._topic(
-            self._name_action("swap_topic", name=name, run_id=self._session.run_id(batch.run_id), **args)
-        )
+        return self._topic(self._name_action("swap_topic", name=name, run_id=batch.run_id, **args))
 
     def fill_draft(
         self,
@@ -163,9 +152,13 @@ class Client(Backend):
             else content.to_json()
             for content in contents
         ]
-        args = {} if source_end_offsets is None else {"origins": source_end_offsets}
         self._name_action(
-            "fill_draft", topic_id=draft_id, source_id=source_id, parts=packed_contents, answer_s=COPY_S, **args
+            "fill_draft",
+            topic_id=draft_id,
+            source_id=source_id,
+            parts=packed_contents,
+            origins=source_end_offsets,
+            answer_s=COPY_S,
         )
 
     def revert_topic(self, store: Any, name: str, force: bool) -> Topic:
@@ -177,19 +170,15 @@ class Client(Backend):
     def vacuum(self, name: str, hours: float) -> None:
         self.connection.ask("vacuum", answer_s=_LONG_S, name=name, hours=hours)  # a repeat is harmless
 
-    def features(self) -> Features:
-        return self._session.current_features()
-
     def max_value_bytes(self) -> int:
         return self._session.max_value_bytes
 
     def redact(self, name: str, where: Where, columns: list[str] | None, only_count: bool) -> Iterator[RedactionStep]:
         """Yields the steps of a redaction that the broker runs. After a broker restart, the redaction starts again."""
-        require(self.features().redacts, "redact")
         handle = next(self._session.handle_numbers)
         step = RedactionStep()
         args: dict[str, Any] = {"name": name, "columns": columns, "only_count": only_count}
-        args |= pack_where(supported_form(self._session, where, MAX_REDACTION_CHARACTERS))
+        args |= pack_where(where)
         try:
             while step.copies is None:
                 reply = self.connection.act("redact", answer_s=_LONG_S, handle=handle, **args)
@@ -207,13 +196,12 @@ class Client(Backend):
         return RemoteViews(self._session)
 
     def namespaces(self) -> list[str]:
-        return list(self.connection.ask("namespaces")) if self.features().swaps else []
+        return list(self.connection.ask("namespaces"))
 
     def set_namespace(self, name: str, declared: bool) -> bool:
         return bool(self._name_action("set_namespace", name=name, declared=declared))
 
     def _name_action(self, action: str, **args: Any) -> Any:
-        require(self.features().swaps, "replace or rename topics or keep namespaces")
         return self.connection.act(action, once=True, **args)
 
     def reader(self, topic_id: str, name: str) -> TopicReader:
@@ -290,23 +278,16 @@ class Client(Backend):
     def brokers(self) -> list[BrokerInfo]:
         if not self.connection.brokers.clustered:
             return []
-        try:
-            reply = self.connection.ask("brokers", other_urls=True)
-        except InvalidArgument:  # a broker of 0.2.0
-            reply = self.connection.ask("brokers")
-        return [BrokerInfo(**fields) for fields in reply]
+        return [BrokerInfo(**fields) for fields in self.connection.ask("brokers")]
 
     def writers(self) -> list[WriterInfo]:
-        if not self.features().queries:
-            return [WriterInfo(*row) for row in self.connection.ask("writers")]
         writers = []
-        for writer, query_id, last_batch, updated_at, query in self.connection.ask("writers", queries=True):
+        for writer, query_id, last_batch, updated_at, query in self.connection.ask("writers"):
             info = None if query is None else QueryInfo.from_dict(query)
             writers.append(WriterInfo(writer, query_id, last_batch, updated_at, info))
         return writers
 
     def last_run(self, writer_id: str) -> str | None:
-        require(self.features().queries, "resume a writer")
         run_id: str | None = self.connection.ask("last_run", writer_id=writer_id)
         return run_id
 
@@ -317,7 +298,6 @@ class Client(Backend):
         return bool(self.connection.act("reset_writer", once=True, writer_id=writer_id))
 
     def stage_object(self, topic_id: str, content: bytes) -> None:
-        require(self.features().stages_objects, "commit a large object with other records")
         self._session.check_open(write=True)
         objects.upload(self._session, content, {"topic_id": topic_id, "staged": True})
 
@@ -425,10 +405,8 @@ class Client(Backend):
     def maintain(
         self, progress: Progress | None, grace_us: int | None, optimized_id: str | None = None
     ) -> MaintenanceReport:
-        args: dict[str, Any] = self._session.cold_fields | ({"tables": True} if self.features().tables else {})
-        if optimized_id is not None and self.features().optimizes:
-            args |= {"optimized_id": optimized_id}
-        return MaintenanceReport(**self.connection.ask("maintain", answer_s=_LONG_S, grace_us=grace_us, **args))
+        report = self.connection.ask("maintain", answer_s=_LONG_S, grace_us=grace_us, optimized_id=optimized_id)
+        return MaintenanceReport(**report)
 
     def set_cold_store(self, url: object, adopt: bool) -> None:
         raise embedded_only("setting the cold store")

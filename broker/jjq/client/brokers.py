@@ -16,7 +16,7 @@ from pyarrow import flight
 from jjq import wire
 from jjq.client.address import Address, broker_error_of
 from jjq.client.greenlets import call_blocking
-from jjq.errors import InvalidArgument
+from jjq.errors import InvalidArgument, ProtocolMismatch
 
 _AVOID_S = 60.0  # how long reads bypass a broker that failed
 _CONSUMER_CALLS = 64  # on one connection. Proxies allow 100 or 128 calls, and the others must remain for pushes
@@ -40,7 +40,22 @@ class BrokerLink(flight.FlightClient):  # type: ignore[misc] # pyarrow has no ty
         self._spares_lock = threading.Lock()
 
     def action(self, name: str, body: dict[str, Any], options: flight.FlightCallOptions) -> Any:
-        request = flight.Action(name, wire.encode(body))
+        return self._call_action(flight.Action(name, wire.encode_action(body)), options)
+
+    def hello(self, options: flight.FlightCallOptions) -> dict[str, Any]:
+        """Returns the broker's description of itself. Fails as a refused request does if it has another protocol."""
+        reply: dict[str, Any] = self._call_action(flight.Action("hello", b"{}"), options)  # every release answers this
+        if reply["protocol"] != wire.PROTOCOL:
+            refusal = {
+                "code": ProtocolMismatch.code,
+                "protocol": reply["protocol"],
+                "version": reply["version"],
+                "url": str(self.address),
+            }
+            raise flight.FlightServerError("the broker has another protocol", extra_info=wire.encode(refusal))
+        return reply
+
+    def _call_action(self, request: flight.Action, options: flight.FlightCallOptions) -> Any:
         return wire.decode(call_blocking(lambda: list(self.do_action(request, options)))[0].body)
 
     def get_flight_info(self, descriptor: flight.FlightDescriptor, options: flight.FlightCallOptions) -> Any:
@@ -78,7 +93,7 @@ class BrokerLink(flight.FlightClient):  # type: ignore[misc] # pyarrow has no ty
                 broker, is_bound, _ = self.session.partition(":")
                 # A load balancer may connect to another broker, so try several times.
                 for spare in (BrokerLink(self.address, self._options) for _ in range(_SPARE_ATTEMPTS)):
-                    if not is_bound or spare.action("hello", {"args": {}}, options)["broker"] == broker:
+                    if not is_bound or spare.hello(options)["broker"] == broker:
                         self._spares.append(spare)
                         return spare
             self._no_spare_until = time.monotonic() + _SPARE_PAUSE_S
@@ -147,7 +162,7 @@ class KnownBrokers:
         for address in filter(None, [self._current_address, *other_addresses]):
             link = self.create_link(address)
             try:
-                hello = link.action("hello", {"args": {}}, options)
+                hello = link.hello(options)
             except (flight.FlightError, pa.ArrowException, OSError) as error:
                 # Keep an error that a broker sent, such as a refused token, in preference to a connection failure.
                 failure = failure if broker_error_of(failure) else error

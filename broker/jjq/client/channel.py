@@ -16,14 +16,13 @@ from typing import Any
 from jjq import wire
 from jjq.api.consume.channel import Channel, Delivery
 from jjq.api.consume.dead_letters import check_dead_letter_offsets
-from jjq.api.features import require
 from jjq.base.awaiting import get_executor, in_thread, with_lock
 from jjq.base.backoff import retrying_until
 from jjq.base.clock import host
 from jjq.client.handle import RemoteHandle
 from jjq.client.session import ClientSession
-from jjq.errors import InvalidArgument, JjqError
-from jjq.model import TAKE_BYTES, ChannelCounts, ConsumerInfo
+from jjq.errors import JjqError
+from jjq.model import ChannelCounts, ConsumerInfo
 
 _CLOSING_S = 2.0  # how long `close` waits for the replies of other threads' receives
 _MAX_CANCELLED = 4  # a receive waits while this many cancelled requests still run, because each occupies threads
@@ -48,10 +47,6 @@ class RemoteChannel(RemoteHandle, Channel):
         self._reclaim_lock = threading.Lock()  # held while uncollected records are released
         self._reclaims = 0
         self._requests: set[threading.Event] = set()  # an event for each running request, set if it was cancelled
-
-    @property
-    def _can_release(self) -> bool:
-        return self._session.features.releases
 
     def _counterpart_args(self) -> dict[str, Any]:
         process = self._process or (host(), os.getpid())
@@ -117,10 +112,7 @@ class RemoteChannel(RemoteHandle, Channel):
                     get_executor().submit(self._reclaim_unless, collected)
 
         try:
-            if self._can_release:
-                await in_thread(request, undo=lambda _: self._return_ahead(), interrupt=self._interrupt)
-            elif not self._prefetched_deliveries:  # an older broker cannot end a cancelled request, so it is reused
-                await self._wait_once(fetch, wait)
+            await in_thread(request, undo=lambda _: self._return_ahead(), interrupt=self._interrupt)
             return await with_lock(self._mutex, lambda: self._take_ahead(max_records, max_bytes))
         finally:
             collected.set()
@@ -150,40 +142,38 @@ class RemoteChannel(RemoteHandle, Channel):
 
     def _fetch(self, max_records: int, wait: float, max_bytes: int) -> None:
         """Receives deliveries into the prefetch buffer if it is empty. Replies that earlier calls lost come first."""
-        limit = {} if max_bytes == TAKE_BYTES else {"max_bytes": max_bytes}  # older brokers reject the argument
         with self._marking_thread_busy():
             if self._closing:
                 raise self._closed_error()
             while self._lost_replies and not self._prefetched_deliveries:
-                self._take("receive", 0.0, self._buffer_reply, max_records=max_records, **limit)
+                self._take("receive", 0.0, self._buffer_reply, max_records=max_records, max_bytes=max_bytes)
             if self._prefetched_deliveries:
                 return
-            suspect_beside = self._max_beside_suspect
-            isolation = {"suspect_beside": suspect_beside} if suspect_beside is not None and self._can_release else {}
-            try:
-                self._take("receive", wait, self._buffer_reply, max_records=max_records, **limit, **isolation)
-            except InvalidArgument:
-                # Ignore the error only if an older broker, which rejects `suspect_beside`, has taken over.
-                if not isolation or self._session.current_features().releases:
-                    raise
+            self._take(
+                "receive",
+                wait,
+                self._buffer_reply,
+                max_records=max_records,
+                max_bytes=max_bytes,
+                suspect_beside=self._max_beside_suspect,
+            )
 
     def _interrupt(self) -> None:
-        if self._can_release and not self._closed:
+        if not self._closed:
             self._session.connection.tell("interrupt_receive", handle=self._handle, **self._counterpart_args())
 
     def _return_ahead(self) -> None:
-        """Releases the buffered deliveries. An older broker cannot do that, so they then stay for the next caller."""
-        if self._can_release:
-            with self._marking_thread_busy():
-                with self._mutex:
-                    unseen_deliveries = list(self._prefetched_deliveries)
-                    self._prefetched_deliveries.clear()
-                self._give_back(unseen_deliveries)
+        """Releases the buffered deliveries."""
+        with self._marking_thread_busy():
+            with self._mutex:
+                unseen_deliveries = list(self._prefetched_deliveries)
+                self._prefetched_deliveries.clear()
+            self._give_back(unseen_deliveries)
 
     def close(self) -> None:
         try:
             self._store.shared_calls.finish_writes(self)
-            if not self._closed and not self._closing and self._can_release:
+            if not self._closed and not self._closing:
                 self._closing = True
                 with contextlib.suppress(JjqError), retrying_until(time.monotonic):
                     self._end_receives()
@@ -223,8 +213,6 @@ class RemoteChannel(RemoteHandle, Channel):
         """Sends an outcome for the deliveries to the broker, and records on each whether it was settled or had
         expired.
         """
-        if outcome in ("released", "rejected"):
-            require(self._session.current_features().releases, "release or reject a delivery")
         if outcome == "released" and all(delivery._is_started for delivery in deliveries):
             options["is_started"] = True
         owners: dict[Any, list[Delivery]] = {}  # the broker knows a delivery only under the handle that received it
@@ -258,7 +246,6 @@ class RemoteChannel(RemoteHandle, Channel):
     def revive(self, offsets: Iterable[int] | None = None) -> int:
         if offsets is None:
             return int(self._act("revive"))
-        require(self._session.current_features().revives_chosen, "revive chosen dead letters")
         return int(self._act("revive", offsets=check_dead_letter_offsets(offsets)))
 
     def counts(self) -> ChannelCounts:

@@ -11,7 +11,7 @@ import threading
 import time
 import uuid
 import weakref
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
 
 import pyarrow as pa
@@ -22,7 +22,6 @@ from jjq.access import outcomes
 from jjq.base.backoff import Backoff, retry_limit
 from jjq.base.checks import check_number
 from jjq.base.forks import register_at_fork
-from jjq.base.greenlets import has_greenlets
 from jjq.client.address import (
     UNREACHABLE_ADVICE,
     Address,
@@ -33,11 +32,17 @@ from jjq.client.address import (
     probe_tls,
     setting_hint,
 )
-from jjq.client.alignment import READ_OPTIONS
 from jjq.client.brokers import BrokerLink, KnownBrokers, leak
 from jjq.client.consumer_streams import ConsumerStreams
-from jjq.client.greenlets import call_blocking
-from jjq.errors import BrokerUnavailable, InvalidArgument, JjqError, StoreClosed, StoreError, TooManyRequests
+from jjq.errors import (
+    BrokerUnavailable,
+    InvalidArgument,
+    JjqError,
+    ProtocolMismatch,
+    StoreClosed,
+    StoreError,
+    TooManyRequests,
+)
 
 StateCallback = Callable[[str], object]
 Answer = TypeVar("Answer")
@@ -51,6 +56,8 @@ _PING_ANSWER_S = 5.0
 _MAX_WAITING_NUMBERS = 100  # the most unanswered requests to list in a request
 _WAIT_S = 5.0  # the longest wait of one request
 _WAIT_MAIN_S = 1.0  # shorter in the main thread, which handles signals only between requests
+# gRPC delivers batches at any address, and Arrow's query engine warns about each unaligned buffer.
+_READ_OPTIONS = pa.ipc.IpcReadOptions(ensure_alignment=pa.ipc.Alignment.DataTypeSpecific)
 _NO_FORKS = (
     "gRPC does not survive a fork: start processes that connect with multiprocessing's spawn or forkserver, or connect in the "
     "children only"
@@ -181,7 +188,7 @@ class Connection:
         """Runs a frequent read-only action, on a consumer's stream if the broker offers one."""
 
         def send(client: BrokerLink, _: bool) -> Any:
-            reply = self._streams.send(client, name, {"args": args}, answer_s)
+            reply = self._streams.send(client, name, wire.encode_action({"args": args}), answer_s)
             if reply is None:
                 return client.action(name, {"args": args}, self.options(answer_s))
             return wire.decode(reply)
@@ -202,7 +209,7 @@ class Connection:
         """Runs an action that the broker deduplicates within this session. It may wait `wait_s` seconds for records.
 
         A restarted broker cannot deduplicate a resent action, and runs it again. With `once`, BrokerUnavailable is
-        raised instead. `envelope` has extra request fields, which an older broker may ignore.
+        raised instead. `envelope` has further fields of the request's body.
         """
         with self.next_request_number() as number:
             body = {"args": args, "once": once, **(envelope or {})}
@@ -228,7 +235,7 @@ class Connection:
                 answer_s = wait_s + _MARGIN_S if wait_s else ANSWER_S
                 store_reply(self._send(name, {"args": args}, number, request.number, answer_s))
             except BaseException as error:
-                # An older broker drops a lost reply, and then answers its request number with InvalidArgument.
+                # A request that the broker rejects as invalid has no reply to fetch.
                 is_final_error = isinstance(error, JjqError) and (error._settled or isinstance(error, InvalidArgument))
                 if not is_final_error:
                     with self._mutex:
@@ -247,7 +254,7 @@ class Connection:
             message = body | number.retry_fields(client, repeated) | {"id": request}
             if name not in wire.STREAMED_ACTIONS:
                 return client.action(name, message, self.options(answer_s))
-            if (reply := self._streams.send(client, name, message, answer_s)) is not None:
+            if (reply := self._streams.send(client, name, wire.encode_action(message), answer_s)) is not None:
                 return wire.decode(reply)
             call_link = client.link_for_consumer(number, self.hello_options)
             try:
@@ -260,7 +267,9 @@ class Connection:
     def grant_credit(self, credit: list[Any], wait_s: float) -> bytes | None:
         """Grants credit for one live delivery, and returns its encoded records, or None if live delivery has ended."""
         return self.call_with_retries(
-            lambda client, _: self._streams.send(client, wire.CREDIT, [client.session, *credit], wait_s + _MARGIN_S)
+            lambda client, _: self._streams.send(
+                client, wire.CREDIT, wire.encode([client.session, *credit]), wait_s + _MARGIN_S
+            )
         )
 
     def tell(self, name: str, /, **args: Any) -> None:
@@ -292,7 +301,7 @@ class Connection:
                 return
 
     def options(self, timeout: float | None = None) -> flight.FlightCallOptions:
-        return flight.FlightCallOptions(timeout=timeout, headers=self._headers, read_options=READ_OPTIONS)
+        return flight.FlightCallOptions(timeout=timeout, headers=self._headers, read_options=_READ_OPTIONS)
 
     def call_with_retries(
         self, act: Callable[[BrokerLink, bool], Answer], *, read_only: bool = True, repeatable: bool = True
@@ -320,7 +329,11 @@ class Connection:
                 is_retired = (
                     isinstance(broker_error, StoreClosed) and client is not None and client.session != self.session
                 )
-                if broker_error is not None and not is_retired:
+                # If another release has taken a broker's place, the rest of its cluster may still serve this client.
+                is_replaced = (
+                    isinstance(broker_error, ProtocolMismatch) and client is not None and self.brokers.clustered
+                )
+                if broker_error is not None and not (is_retired or is_replaced):
                     self._set_state("connected")
                     if repeatable and self.is_outage(broker_error):
                         deadline = deadline or time.monotonic() + self.retry_s
@@ -347,7 +360,7 @@ class Connection:
                     raise outcomes.as_unknown_error(broker_error) from None
                 failure = error
             self.drop_link(client)
-            repeated = repeated or not (client is None or is_unsent(failure))
+            repeated = repeated or not (client is None or is_replaced or is_unsent(failure))
             self._check_open_after(sent=repeated and not read_only)
             if isinstance(failure, pa.ArrowNotImplementedError):
                 raise BrokerUnavailable(f"the server at {self.address} is not a jjq broker") from failure
@@ -412,11 +425,9 @@ class Connection:
         """Makes the first request, and returns the broker's description of itself."""
 
         def hello(client: BrokerLink, _: bool) -> dict[str, Any]:
-            reply: dict[str, Any] = client.action("hello", {"args": {}}, self.options(ANSWER_S))
-            if reply["protocol"] == wire.PROTOCOL:
-                self.brokers.record_first_broker(client.address, reply)
-                self._switch_to(client, reply["broker"])
-                self._streams.is_offered = "streams" in reply
+            reply = client.hello(self.options(ANSWER_S))
+            self.brokers.record_first_broker(client.address, reply)
+            self._switch_to(client, reply["broker"])
             return reply
 
         return self.call_with_retries(hello)
@@ -485,7 +496,7 @@ class Connection:
         try:
             client = self._get_link()
             reply = client.action("ping", {"args": {}, "session": client.session}, self.options(_PING_ANSWER_S))
-            self._streams.is_offered = "streams" in reply
+            self._streams.is_offered = True
             if not self.brokers.clustered:
                 self.broker = reply["broker"]
             elif not self.brokers.update_cluster(client.address, reply):
@@ -522,57 +533,6 @@ class Connection:
                 self._send_once(client, "close_session", {})
             self.brokers.close()
         self._set_state("closed")
-
-
-def put_stream(
-    client: flight.FlightClient,
-    descriptor: flight.FlightDescriptor,
-    schema: pa.Schema,
-    options: flight.FlightCallOptions,
-    messages: Iterable[pa.RecordBatch | pa.Buffer],
-) -> pa.Buffer:
-    """Opens a DoPut stream, writes batches or metadata to it, and returns the broker's single reply."""
-    streams: list[tuple[flight.FlightStreamWriter, flight.FlightMetadataReader]] = []
-    is_calling = False
-
-    def close() -> None:
-        with contextlib.suppress(flight.FlightError, pa.ArrowException, OSError):
-            for writer, _ in streams:
-                writer.close()
-
-    def attempt(method: Callable[..., Any], *arguments: Any) -> Any:
-        try:
-            return method(*arguments)
-        except (flight.FlightError, pa.ArrowException, OSError):
-            for writer, _ in streams:
-                writer.close()  # raises the broker's error, if there is one
-            raise
-
-    def call(*method_and_arguments: Any) -> Any:
-        nonlocal is_calling
-        is_calling = True
-        result = call_blocking(attempt, *method_and_arguments, cleanup=close)
-        is_calling = False
-        return result
-
-    try:
-        # Open and store the stream in one C call, so that an interrupt cannot lose it.
-        call(streams.extend, map(client.do_put, (descriptor,), (schema,), (options,)))
-        writer, reader = streams[0]
-        for message in messages:
-            call(writer.write_metadata if isinstance(message, pa.Buffer) else writer.write_batch, message)
-        call(writer.done_writing)
-        reply = call(reader.read)
-    except BaseException:
-        # An unclosed stream would keep the broker waiting as long as the exception lives, and make Arrow print a
-        # warning. A greenlet's call may still be running, and closes the stream when it ends.
-        if not (is_calling and has_greenlets()):
-            call_blocking(close)
-        raise
-    call_blocking(writer.close)
-    if reply is None:
-        raise flight.FlightUnavailableError("the broker ended the stream")
-    return reply
 
 
 def _after_fork_in_child() -> None:

@@ -93,24 +93,20 @@ class ConsumerStreams:
         self._hello_options = hello_options  # the options with which a further connection is checked
         self._headers = [*headers, (wire.STREAM_HEADER.encode(), b"1")]
         self._idle_streams: list[_ConsumerStream] = []
-        self.is_offered = False  # by the broker's last reply to `hello` or `ping`
+        self.is_offered = True  # false from a refusal until the next `ping`
 
-    def send(self, link: BrokerLink, name: str, body: object, answer_s: float) -> bytes | None:
-        """Sends a request on a stream and returns the encoded reply, or None if the broker has declined the request.
+    def send(self, link: BrokerLink, name: str, body: bytes, answer_s: float) -> bytes | None:
+        """Sends an encoded request on a stream and returns the encoded reply, or None if the broker has declined it.
 
         Failures raise the same Flight errors as an ordinary action.
         """
         if not self.is_offered:
             return None
-        message = b"%b\n%b" % (name.encode(), wire.encode(body))
+        message = b"%b\n%b" % (name.encode(), body)
         reply = _REFUSED
         stream = self._take_stream(link, time.monotonic() + answer_s)
         try:
             reply = stream.exchange(message, self._headers)
-        except _FAILURES as error:
-            if "DoExchange" not in str(error) and not isinstance(error, pa.ArrowNotImplementedError):
-                raise
-            # An older broker, which has no streams, has taken over. The request counts as refused.
         finally:
             self._release(stream, is_intact=reply not in (_REFUSED, wire.STOPPING))
         match reply[:1]:

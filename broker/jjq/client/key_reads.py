@@ -9,7 +9,6 @@ import pyarrow as pa
 from jjq.access.topic_log import KeyRead
 from jjq.client.session import ClientSession
 from jjq.client.table_stream import KEYS_BYTES
-from jjq.errors import InvalidArgument
 from jjq.format.projection import output_schema
 
 _ANSWER_S = 300.0  # the broker may have to read a long tail first
@@ -17,27 +16,22 @@ _ANSWER_S = 300.0  # the broker may have to read a long tail first
 
 def read_keys(session: ClientSession, request: KeyRead) -> list[pa.RecordBatch] | None:
     """Returns the current rows of the requested keys, or None if the caller must fall back to a table read."""
-    if not session.features.lookups:
-        return None
     schema = output_schema(request.user_schema, request.metadata)
     batches = []
     for keys in _key_groups(request.keys):
         _, key_offsets, key_bytes = keys.buffers()
-        try:
-            reply = session.connection.ask_on_stream(
-                "look_up",
-                answer_s=_ANSWER_S,
-                topic_id=request.definition.id,
-                name=request.definition.name,
-                schema_version=request.definition.schema_version,
-                keys=key_bytes or b"",
-                key_offsets=key_offsets[: 4 * (len(keys) + 1)],
-                columns=request.user_schema.names,
-                metadata=request.metadata,
-                skip=request.skip,
-            )
-        except InvalidArgument:  # an older broker may have taken over
-            return None
+        reply = session.connection.ask_on_stream(
+            "look_up",
+            answer_s=_ANSWER_S,
+            topic_id=request.definition.id,
+            name=request.definition.name,
+            schema_version=request.definition.schema_version,
+            keys=key_bytes or b"",
+            key_offsets=key_offsets[: 4 * (len(keys) + 1)],
+            columns=request.user_schema.names,
+            metadata=request.metadata,
+            skip=request.skip,
+        )
         if reply is None:
             return None
         rows = pa.ipc.open_stream(reply)

@@ -24,8 +24,8 @@ from jjq.format.requests import Append, MorePartitions, as_batch, keys_of
 # An open stream occupies a broker thread, and opening one costs about as much as an append.
 _IDLE_S = 1.0
 
-StreamKey = tuple[str, int, str | None]  # topic ID, schema version, and the topic's name if the broker checks it
-_ROWS_STREAM_KEY: StreamKey = "", 0, None  # a stream of rows serves all topics
+StreamKey = tuple[str, int, str]  # topic ID, schema version and topic name
+_ROWS_STREAM_KEY: StreamKey = "", 0, ""  # a stream of rows serves all topics
 
 
 class _PutStream:
@@ -94,20 +94,9 @@ class AppendStreams:
         return list(self._exchange(_ROWS_STREAM_KEY, None, {"topics": entries})["topics"])
 
     def append_batch(
-        self,
-        topic_id: str,
-        name: str | None,
-        requests: Sequence[tuple[int, Append]],
-        partition_count: int,
-        *,
-        with_search_offsets: bool = True,
-        retry: dict[str, Any] | None = None,
+        self, topic_id: str, name: str, requests: Sequence[tuple[int, Append]], partition_count: int
     ) -> None:
-        """Sends requests of one schema version, for different partitions, as one batch. See `Appender.append`.
-
-        `with_search_offsets` lets the broker search each partition for the rows of a resent batch. `retry` has the
-        retry fields of requests that were first sent as rows.
-        """
+        """Sends requests of one schema version, for different partitions, as one batch. See `Appender.append`."""
         first_request = requests[0][1]
         metadata: dict[str, Any] = {
             "parts": [[number, request.rows] for number, request in requests],
@@ -115,12 +104,11 @@ class AppendStreams:
         }
         if first_request.stamps is not None:
             metadata["stamps"] = [stamp for _, request in requests for stamp in request.stamps or ()]
-        if with_search_offsets:
+        # A single broker searches each partition for the rows of a resent batch. A cluster keeps receipts instead.
+        if len(requests) == 1 or not self._connection.brokers.clustered:
             metadata["since"] = [self.min_end_offset(topic_id, partition) for partition, _ in requests]
-        metadata |= retry or {}
         batch, *other_batches = (as_batch(request) for _, request in requests)
         if other_batches:
-            metadata["partial"] = True  # a correction can come between the appends to two partitions
             schema = batch.schema
             batch = pa.concat_batches(
                 [batch, *(rows if rows.schema == schema else rows.cast(schema) for rows in other_batches)]
@@ -189,17 +177,13 @@ class AppendStreams:
     def _send(
         self, client: BrokerLink, key: StreamKey, batch: pa.RecordBatch | None, metadata: bytes
     ) -> dict[str, Any]:
-        """Sends one append on an idle or new stream, and returns the reply.
-
-        `key` is the topic's ID, its schema version and, if the broker checks names, its name.
-        """
+        """Sends one append on an idle or new stream, and returns the reply."""
         stream = self._take_stream(client, key)
         if stream is None:
-            command: dict[str, Any] = {"rows": True} if key is _ROWS_STREAM_KEY else {"append": key[0]}
+            command: dict[str, Any] = {"rows": True} if key is _ROWS_STREAM_KEY else {"append": key[0], "name": key[2]}
             command |= {"session": client.session, "producer": self._producer}
-            command |= {} if key[2] is None else {"name": key[2]}
             schema = RAW_PUSHED_SCHEMA if batch is None else batch.schema
-            stream = _PutStream(self._connection, client, key, schema, wire.encode(command))
+            stream = _PutStream(self._connection, client, key, schema, wire.encode_request(command))
         reply = stream.send(batch, metadata)
         self._return_stream(stream)
         error = reply.get("error")
@@ -254,7 +238,7 @@ class RemoteAppender(NamedTuple):
 
     streams: AppendStreams
     topic_id: str
-    name: str | None
+    name: str
     partition: int
 
     def append_value(

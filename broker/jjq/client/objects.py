@@ -13,7 +13,7 @@ from pyarrow import flight
 from jjq import wire
 from jjq.access import objects
 from jjq.client.brokers import BrokerLink
-from jjq.client.connection import put_stream
+from jjq.client.put_stream import put_stream
 from jjq.client.reading import next_batch
 from jjq.client.session import ClientSession
 from jjq.columns.schema import RAW_SCHEMA
@@ -46,7 +46,7 @@ def upload(session: ClientSession, source: objects.ObjectSource, metadata: dict[
                         outcome="unknown",
                     )
                 stream.seek(start_position)
-            command = wire.encode({"object": metadata | number.retry_fields(client, repeated)})
+            command = wire.encode_request({"object": metadata | number.retry_fields(client, repeated)})
             descriptor = flight.FlightDescriptor.for_command(command)
             return wire.decode(
                 put_stream(client, descriptor, RAW_SCHEMA, connection.options(), _upload_messages(stream, chunk_bytes))
@@ -67,7 +67,7 @@ def _upload_messages(stream: IO[bytes], max_bytes: int) -> Iterator[pa.Buffer]:
 
 def fetch(session: ClientSession, digest: str) -> IO[bytes]:
     """Downloads and verifies an object, and returns it as an open file."""
-    ticket = flight.Ticket(wire.encode({"object": digest}))
+    ticket = flight.Ticket(wire.encode_request({"object": digest}))
     # The caller closes the file.
     download = tempfile.SpooledTemporaryFile(max_size=_IN_MEMORY_BYTES)  # noqa: SIM115
 

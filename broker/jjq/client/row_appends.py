@@ -10,26 +10,19 @@ from typing import Any
 import pyarrow as pa
 
 from jjq import wire
-from jjq.access import outcomes
 from jjq.client.session import ClientSession
 from jjq.columns.row_format import RowFormat
-from jjq.errors import BrokerUnavailable, InvalidArgument, JjqError
+from jjq.errors import BrokerUnavailable, JjqError
 from jjq.format.requests import Append, TopicAppend
 from jjq.format.row_codec import python_converter
 
 _JSON_GROWTH = 8  # JSON's escapes and punctuation can multiply the size of the data by this much
 
 Convert = Callable[[Any], Any]
-Resend = Callable[[TopicAppend, dict[str, Any]], None]
 
 
-def send_rows(session: ClientSession, writes: Iterable[TopicAppend], resend: Resend) -> list[TopicAppend]:
-    """Appends the small writes that fit one message, and returns them with their results set.
-
-    If an older broker takes over while the message is in flight, `resend` gets each write and its retry fields.
-    """
-    if not session.features.appends_rows:
-        return []
+def send_rows(session: ClientSession, writes: Iterable[TopicAppend]) -> list[TopicAppend]:
+    """Appends the small writes that fit one message, and returns them with their results set."""
     free_bytes = min(session.append_bytes, wire.MAX_ROWS_BYTES) // _JSON_GROWTH
     entries = dict[TopicAppend, dict[str, Any]]()
     with contextlib.ExitStack() as numbers:
@@ -51,33 +44,22 @@ def send_rows(session: ClientSession, writes: Iterable[TopicAppend], resend: Res
             if isinstance(write.error, BrokerUnavailable):  # each further topic would wait for the broker again
                 return [write]
         ready_entries = {write: entry for write, entry in entries.items() if write.error is None}
-        return list(entries) if not ready_entries or _exchange(session, ready_entries, resend) else []
+        if ready_entries:
+            _exchange(session, ready_entries)
+        return list(entries)
 
 
-def _exchange(session: ClientSession, entries: dict[TopicAppend, dict[str, Any]], resend: Resend) -> bool:
-    """Sends the entries in one message, and sets the results of their writes.
-
-    If an older broker that rejects rows has taken over and nothing was written, returns False. If an earlier attempt
-    may have been written, each write is passed to `resend` instead.
-    """
+def _exchange(session: ClientSession, entries: dict[TopicAppend, dict[str, Any]]) -> None:
+    """Sends the entries in one message, and sets the results of their writes."""
     try:
         replies = session.streams.append_rows(list(entries.values()))
-    except JjqError as error:
-        is_older = isinstance(error, InvalidArgument) and not error._settled and session.has_lost_row_appends()
-        if is_older and error.outcome is None:
-            return False
-        for write, entry in entries.items():
+    except JjqError:
+        for write in entries:
             with write.recording_error():
-                if not is_older:
-                    raise
-                try:
-                    resend(write, {"id": entry["id"], "since": entry["since"], "broker": "", "again": True})
-                except JjqError as refusal:
-                    raise (refusal if refusal._settled else outcomes.as_unknown_error(refusal)) from None
-        return True
+                raise
+        return
     for write, reply in zip(entries, replies, strict=True):
         write.error = session.streams.apply_reply(write.topic_id, write.requests, reply)
-    return True
 
 
 def _is_small(write: TopicAppend) -> bool:

@@ -13,11 +13,11 @@ from pyarrow import flight
 
 from jjq import wire
 from jjq.access.stage import CommitRequest, Stage
-from jjq.api.features import require
 from jjq.base.backoff import Backoff
 from jjq.client.brokers import BrokerLink
-from jjq.client.connection import ANSWER_S, put_stream
+from jjq.client.connection import ANSWER_S
 from jjq.client.journal import StageJournal
+from jjq.client.put_stream import put_stream
 from jjq.client.reading import drop_lost_link, next_batch
 from jjq.client.session import ClientSession
 from jjq.columns.coercion import has_list_view
@@ -111,7 +111,7 @@ class RemoteStage(Stage):
         def act(client: BrokerLink, repeated: bool) -> None:
             self._may_be_partial |= repeated or len(messages) > 1
             write = metadata | {"session": client.session, "handle": self._handle, "number": self._writes}
-            descriptor = flight.FlightDescriptor.for_command(wire.encode({"stage": write}))
+            descriptor = flight.FlightDescriptor.for_command(wire.encode_request({"stage": write}))
             put_stream(client, descriptor, table.schema, connection.options(), map(compact_slice, messages))
 
         connection.call_with_retries(act, read_only=False, repeatable=False)
@@ -166,11 +166,9 @@ class RemoteStage(Stage):
 def commit(session: ClientSession, request: CommitRequest) -> Commit:
     writer_id, batch_id, query_id = request.writer or (None, None, None)
     condition: dict[str, Any] = {"read_at": [point.to_json() for point in request.read_at]} if request.read_at else {}
-    if request.read_at:
-        require(session.current_features().conditional_commits, "make the conditional commit that this write needs")
-    if request.change and session.features.versions:
+    if request.change:
         condition["change"] = [request.change.operation, request.change.removed]
-    if request.details and session.features.version_details:
+    if request.details:
         condition["details"] = list(request.details)
     is_quick = not request.read_at and len(request.staged) <= _QUICK_FILES
     reply = session.connection.act(
@@ -179,10 +177,10 @@ def commit(session: ClientSession, request: CommitRequest) -> Commit:
         # A commit is safe to resend if it has a writer ID, or goes to a cluster, which keeps receipts.
         once=writer_id is None and not session.connection.brokers.clustered,
         staged=[file.to_json() for file in request.staged],
-        writer_id=writer_id and session.writer_name(writer_id),
+        writer_id=writer_id,
         batch_id=batch_id,
         query_id=query_id,
-        run_id=session.run_id(request.run_id),
+        run_id=request.run_id,
         rows_may_differ=request.rows_may_differ,
         **condition,
     )
@@ -195,9 +193,8 @@ def read_keys(session: ClientSession, files: Sequence[StagedFile]) -> Iterator[p
     connection = session.connection
     unread_files = collections.deque(files)
     while unread_files:
-        require(session.current_features().staged_keys, "compare the keys of this large write")
         texts = [file.to_json() for file in itertools.islice(unread_files, _TICKET_FILES)]
-        ticket = flight.Ticket(wire.encode({"staged_keys": texts}))
+        ticket = flight.Ticket(wire.encode_request({"staged_keys": texts}))
 
         def begin(client: BrokerLink, _: bool, ticket: flight.Ticket = ticket) -> tuple[Any, BrokerLink, Any]:
             stream = client.do_get(ticket, connection.options())

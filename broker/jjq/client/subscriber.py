@@ -33,7 +33,7 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
         self._returned_positions: dict[int, tuple[int, int]] = {}  # the position before `_buffered_records`
         self._seek_lock = threading.Lock()  # orders fetches against seeks
         self._popped_end_offsets: dict[int, int] = {}  # a running poll must drop records below these offsets
-        # The subscriber's count of seeks at `_fetched_positions`, if the broker reports it.
+        # The subscriber's count of seeks at `_fetched_positions`. None before the first poll.
         self._seek_count: int | None = None
         self._in_doubt = False  # a poll failed, and may have left the broker's handle beyond `_fetched_positions`
         self._fenced = False  # the cursor may have been moved, so the next poll starts there
@@ -219,7 +219,7 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
                     self._learn_skipped(reply["skipped"])
                     positions = {partition: (offset, lineage) for partition, offset, lineage in reply["places"]}
                     records = deque(filter(self._is_unpopped_locked, wire.unpack_records(reply["records"])))
-                    seeks = reply.get("seeks")
+                    seeks = reply["seeks"]
                     live_epoch = reply.get("live")
                     # Without records, the caller has caught up with the new positions. Otherwise the returned positions
                     # stay, unless a seek has invalidated them.

@@ -13,10 +13,9 @@ from jjq.client.brokers import BrokerLink
 from jjq.client.connection import Connection
 from jjq.client.filters import pack_where
 from jjq.client.reading import drop_lost_link, next_batch
-from jjq.errors import InvalidArgument
 from jjq.format.projection import output_schema
 from jjq.model import TablePart, TableRead
-from jjq.scans.change_feed import CHANGE_TYPE, feed_schema
+from jjq.scans.change_feed import feed_schema
 
 KEYS_BYTES = 1 << 20  # of the keys in one ticket, which must fit the broker's limit on requests
 
@@ -65,13 +64,11 @@ class _TicketRead:
     def _open(self, tasks: Sequence[TablePart]) -> None:
         fields = {"parts": tasks, "user": wire.pack_schema(self._request.user), "metadata": self._metadata}
         fields |= pack_where(self._request.where)
-        ticket = flight.Ticket(wire.encode({"table": self._topic_id, **self._request._asdict(), **fields}))
+        ticket = flight.Ticket(wire.encode_request({"table": self._topic_id, **self._request._asdict(), **fields}))
 
         def begin(client: BrokerLink, _: bool) -> tuple[Any, BrokerLink]:
             stream = client.do_get(ticket, self._connection.options())
             next_batch(stream)  # errors surface only with the first batch
-            if self._request.changes and CHANGE_TYPE not in stream.schema.names:  # after a failover
-                raise InvalidArgument("this broker is too old for a change feed; upgrade it")
             return stream, client
 
         self._stream, self._client = self._connection.call_with_retries(begin)

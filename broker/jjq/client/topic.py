@@ -17,23 +17,19 @@ from jjq.access.objects import ObjectRecord, ObjectSource
 from jjq.access.stage import CommitRequest, Stage
 from jjq.access.topic_log import KeyRead, TopicLog
 from jjq.access.topic_state import TopicState
-from jjq.api.features import require
 from jjq.api.handle import embedded_only
 from jjq.base.checks import MAX_INT
 from jjq.base.clock import now_us
 from jjq.client import key_reads, objects, staging, table_stream
-from jjq.client.filters import supported_form
 from jjq.client.log import RemoteAppender
 from jjq.client.reading import read_ticket
 from jjq.client.row_appends import send_rows
 from jjq.client.session import ClientSession
 from jjq.columns.schema import physical_schema_of
 from jjq.config import from_stored_settings
-from jjq.errors import BrokerUnavailable, Forbidden, InvalidArgument, JjqError, TopicNotFound
-from jjq.filters.language import MAX_CHARACTERS
+from jjq.errors import BrokerUnavailable, Forbidden, JjqError, TopicNotFound
 from jjq.filters.probe import Probe
 from jjq.filters.pruning import decide_from_statistics, intersect, offset_ranges_of
-from jjq.format.fields import path_of
 from jjq.format.projection import output_schema
 from jjq.format.requests import Append, TopicAppend, batch_for
 from jjq.format.sealed import BATCH_BYTES
@@ -95,15 +91,11 @@ class RemoteTopicLog(TopicLog):
         self._session = session
         self._id = row.id
         self._name = row.name
-        self._checked_name = row.name if session.features.swaps else None
         self.append_bytes = session.append_bytes
         self.shared_calls = session.shared_calls
 
     def _ask(self, name: str, **args: Any) -> Any:
         return self._session.connection.ask(name, topic_id=self._id, **args)
-
-    def _pinning_args(self, topic: TopicState) -> dict[str, bool]:
-        return {"pinned": True} if topic._is_pinned and self.has_versions() else {}
 
     def row(self) -> TopicRow:
         return unpack_topic(self._ask("topic_by_id"))
@@ -119,14 +111,14 @@ class RemoteTopicLog(TopicLog):
         return RemoteReader(self._session, self._id, self._name)
 
     def appender(self, partition: int) -> RemoteAppender:
-        return RemoteAppender(self._session.streams, self._id, self._checked_name, partition)
+        return RemoteAppender(self._session.streams, self._id, self._name, partition)
 
     def append(self, partition: int, request: Append) -> None:
         if not self._append_rows([(partition, request)], request.partition_count):
             self._append_batch([(partition, request)], request.partition_count)
 
     def append_topics(self, writes: Mapping[TopicLog, TopicAppend]) -> None:
-        sent_writes = self._send_rows(writes)
+        sent_writes = send_rows(self._session, writes.values())
         for log in (log for log, write in writes.items() if write not in sent_writes):
             if any(isinstance(write.error, BrokerUnavailable) for write in writes.values()):
                 return  # the rest are not attempted, because each would wait for the broker again
@@ -135,28 +127,18 @@ class RemoteTopicLog(TopicLog):
     def _append_rows(self, requests: Sequence[tuple[int, Append]], partition_count: int) -> bool:
         """`append_all` for small requests. Returns False if they must travel as Arrow batches."""
         write = TopicAppend(self._id, self._name, requests, partition_count)
-        is_sent = bool(self._send_rows({self: write}))
+        is_sent = bool(send_rows(self._session, [write]))
         if write.error is not None:
             raise write.error
         return is_sent
 
-    def _send_rows(self, writes: Mapping[Any, TopicAppend]) -> list[TopicAppend]:
-        logs = {write: log for log, write in writes.items()}
-        return send_rows(
-            self._session,
-            logs,
-            lambda write, retry: logs[write]._append_batch(write.requests, write.partition_count, retry),
-        )
-
-    def _append_batch(
-        self, requests: Sequence[tuple[int, Append]], partition_count: int, retry: dict[str, Any] | None = None
-    ) -> None:
+    def _append_batch(self, requests: Sequence[tuple[int, Append]], partition_count: int) -> None:
         self._undo_rounding([request for _, request in requests])
-        self._session.streams.append_batch(self._id, self._checked_name, requests, partition_count, retry=retry)
+        self._session.streams.append_batch(self._id, self._name, requests, partition_count)
 
     def append_all(self, requests: Sequence[tuple[int, Append]], partition_count: int) -> None:
-        """Appends (partition, request) pairs, with as few messages as the broker allows."""
-        if len(requests) < 2 or not (self._session.appends_multi_partition or self._session.features.resumes_parts):
+        """Appends (partition, request) pairs, with as few messages as possible."""
+        if len(requests) < 2:
             super().append_all(requests, partition_count)
             return
         if self._append_rows(requests, partition_count):
@@ -165,7 +147,7 @@ class RemoteTopicLog(TopicLog):
         for group in _group_into_messages(requests, self.append_bytes // 2):  # encoding adds to the estimated sizes
             try:
                 if len(group) > 1:
-                    self._append_to_partitions(group, partition_count)
+                    self._session.streams.append_batch(self._id, self._name, group, partition_count)
                 else:
                     super().append_all(group, partition_count)
             except JjqError as error:
@@ -177,23 +159,6 @@ class RemoteTopicLog(TopicLog):
             # Only the first message checks the partition count. Partitions that are added later do not affect this
             # push.
             partition_count = 0
-
-    def _append_to_partitions(self, requests: Sequence[tuple[int, Append]], partition_count: int) -> None:
-        """Appends to several partitions in one batch, or one at a time if an older broker has taken over."""
-        session = self._session
-        try:
-            session.streams.append_batch(
-                self._id,
-                self._checked_name,
-                requests,
-                partition_count,
-                with_search_offsets=not session.appends_multi_partition,
-            )
-        except InvalidArgument as error:
-            is_unwritten = error.outcome != "unknown" and all(request.offset < 0 for _, request in requests)
-            if not (session.has_lost_multi_partition() and is_unwritten):
-                raise
-            super().append_all(requests, partition_count)
 
     def _undo_rounding(self, requests: Sequence[Append]) -> None:
         """Converts requests with float32 columns to the topic's newer schema, if there is one.
@@ -227,7 +192,7 @@ class RemoteTopicLog(TopicLog):
         return objects.push(self._session, source, metadata)
 
     def offsets(self, topic: TopicState) -> list[PartitionOffsets]:
-        offsets = [PartitionOffsets(*bounds) for bounds in self._ask("offsets", **self._pinning_args(topic))]
+        offsets = [PartitionOffsets(*bounds) for bounds in self._ask("offsets", pinned=topic._is_pinned)]
         if len(offsets) > topic.partitions:  # the caller may pass them back to this handle
             topic.refresh()
         return offsets
@@ -239,41 +204,32 @@ class RemoteTopicLog(TopicLog):
         self, topic: TopicState, position: Any, end: bool, partitions: Sequence[int] | None, closed: bool
     ) -> dict[int, int]:
         numbers = None if partitions is None else list(partitions)
-        args = {"closed": True} if closed else {}  # older brokers reject the argument
-        args |= self._pinning_args(topic)
-        return dict(self._ask("resolve", position=wire.pack_start(position), end=end, partitions=numbers, **args))
+        reply = self._ask(
+            "resolve",
+            position=wire.pack_start(position),
+            end=end,
+            partitions=numbers,
+            closed=closed,
+            pinned=topic._is_pinned,
+        )
+        return dict(reply)
 
     def past_state(self, topic: TopicState, ts_us: int) -> PastState:
-        if not self._session.current_features().past_states:
-            raise InvalidArgument(
-                f"this broker is too old to read the records of topic {self._name!r} as of a time; upgrade it, or filter "
-                "on the records' timestamps, which can select part of a commit"
-            )
-        reply = self._ask("past_state", ts_us=ts_us, **self._pinning_args(topic))
+        reply = self._ask("past_state", ts_us=ts_us, pinned=topic._is_pinned)
         return PastState(*(reply[name] for name in PastState._fields))
 
-    def has_versions(self) -> bool:
-        return self._session.features.versions
-
     def versions(self, count: int | None = None, newest: int | None = None) -> list[Version]:
-        require(self.has_versions(), "list or read versions")
         reply = self._ask("versions", count=count, newest=newest)
         entries = (entry | {"places": tuple(map(tuple, entry["places"]))} for entry in reply)
         return [Version(*(entry[field.name] for field in fields(Version))) for entry in entries]
 
     def version_details(self, oldest: int = 0, statement_id: str | None = None) -> dict[int, WriteDetails]:
-        if not self._session.features.version_details:
-            return {}
         rows = self._ask("version_details", oldest=oldest, statement_id=statement_id)
         return {number: WriteDetails(*values) for number, *values in rows}
-
-    def has_feed_versions(self) -> bool:
-        return self._session.features.feed_versions
 
     def feed_versions(
         self, after: int | Mapping[int, int], count: int, *, record: bool = False, with_times: bool = False
     ) -> FeedPage:
-        require(self._session.current_features().feed_versions, "give the commits of a change feed")
         position = after if isinstance(after, int) else list(after.items())
         before, later, times = self._ask("feed_versions", after=position, count=count, record=record, times=with_times)
         return FeedPage(before and FeedVersion(*before), [FeedVersion(*row) for row in later], list(map(tuple, times)))
@@ -283,40 +239,30 @@ class RemoteTopicLog(TopicLog):
         return end_offsets, is_exact
 
     def failovers(self) -> list[Failover]:
-        if not self._session.current_features().failovers:
-            return []
         return [Failover(*times) for times in self._ask("failovers")]
 
     def for_topic(self, row: TopicRow) -> TopicLog:
-        require(self.has_versions(), "read or restore from a replaced topic")
         return RemoteTopicLog(self._session, row)
 
     def current_row(self) -> TopicRow | None:
         with contextlib.suppress(TopicNotFound, Forbidden):
-            if self.has_versions():
-                return unpack_topic(self._session.connection.ask("topic", name=visible_name(self._name)))
+            return unpack_topic(self._session.connection.ask("topic", name=visible_name(self._name)))
         return None
 
     def begin_copy(self, copied_partitions: Sequence[CopiedPartition], removed: int | None, is_strict: bool) -> None:
         self._ask("begin_copy", copied=list(map(list, copied_partitions)), removed=removed, is_strict=is_strict)
 
     def note_backdated(self, offset_ranges: Sequence[BackdatedRange], if_carried: bool) -> None:
-        if self._session.current_features().backdated:
-            self._ask("note_backdated", spans=list(map(list, offset_ranges)), if_carried=if_carried)
-
-    def keep_offsets(self, row: TopicRow) -> None:
-        if self._session.features.marks:
-            self._ask("keep_offsets")
+        self._ask("note_backdated", spans=list(map(list, offset_ranges)), if_carried=if_carried)
 
     def set_following(self, subscriber: str, follows: bool) -> None:
-        require(self.has_versions(), "let a subscriber switch to a replacement")
         self._session.connection.act("set_following", topic_id=self._id, subscriber=subscriber, follows=follows)
 
     def read_range(self, start: Any, end: Any, **selection: Any) -> tuple[dict[int, int], pa.RecordBatchReader]:
         """Returns the first offset to be read in each partition, and a reader of the records from `start` to `end`."""
         command = {"topic_id": self._id, "start": wire.pack_start(start), "end": wire.pack_start(end), **selection}
         connection = self._session.connection
-        descriptor = flight.FlightDescriptor.for_command(wire.encode(command))
+        descriptor = flight.FlightDescriptor.for_command(wire.encode_request(command))
         info = connection.call_with_retries(
             lambda client, _: client.get_flight_info(descriptor, connection.options(60.0))
         )
@@ -327,28 +273,17 @@ class RemoteTopicLog(TopicLog):
         return start_offsets, pa.RecordBatchReader.from_batches(schema, read_ticket(connection, ticket, schema))
 
     def reads_tables(self, *, skip: bool) -> bool:
-        return self._session.features.tables and not skip  # a scan logs what it skips in the caller's process
-
-    def extends_tables(self) -> bool:
-        return self._session.features.table_filters
-
-    def reads_change_feeds(self) -> bool:
-        return self._session.features.change_feeds
+        return not skip  # a scan logs what it skips in the caller's process
 
     def snapshots(self) -> list[TableSnapshot]:
         return [snapshot for snapshot, _ in self.sized_snapshots()]
 
     def sized_snapshots(self) -> list[tuple[TableSnapshot, int]]:
         field_names = [column.name for column in fields(TableSnapshot)]
-        snapshots = []
-        for row in self._ask("table_snapshots"):
-            snapshot = TableSnapshot(*map(row.get, field_names))
-            snapshots.append((snapshot, row.get("counted_bytes", snapshot.length)))  # an older broker does not send it
-        return snapshots
+        rows = self._ask("table_snapshots")
+        return [(TableSnapshot(*map(row.get, field_names)), row["counted_bytes"]) for row in rows]
 
     def read_table(self, topic: Any, request: TableRead) -> Iterator[pa.RecordBatch]:
-        if request.where is not None:
-            request = request._replace(where=supported_form(self._session, request.where, MAX_CHARACTERS))
         return table_stream.read_table(self._session.connection, self._id, request)
 
     def read_keys(self, topic: Any, request: KeyRead) -> list[pa.RecordBatch] | None:
@@ -356,16 +291,15 @@ class RemoteTopicLog(TopicLog):
 
     def outlines(self, topic: Any, snapshots: Sequence[str], columns: Sequence[str]) -> dict[str, Outline]:
         return {
-            uuid: [(offset, rows, list(map(_unpack_bounds, columns, bounds))) for offset, rows, bounds in batches]
+            uuid: [(offset, rows, list(map(_unpack_bounds, bounds))) for offset, rows, bounds in batches]
             for uuid, batches in self._ask("snapshot_outlines", snapshots=list(snapshots), columns=list(columns))
         }
 
     def segments(self, topic: TopicState, partition: int | None) -> list[SegmentInfo]:
-        args = self._session.cold_fields | self._pinning_args(topic)
-        return [SegmentInfo(**row) for row in self._ask("segments", partition=partition, **args)]
+        return [SegmentInfo(**row) for row in self._ask("segments", partition=partition, pinned=topic._is_pinned)]
 
     def describe(self, topic: TopicState) -> dict[str, Any]:
-        return dict(self._ask("describe", **self._pinning_args(topic)))
+        return dict(self._ask("describe", pinned=topic._is_pinned))
 
     def directory(self, partition: int) -> Path:
         raise embedded_only(f"the directory of topic {self._name!r}")
@@ -498,16 +432,14 @@ class RemoteReader:
     ) -> Iterator[tuple[int, int, int, tuple[Bounds | None, ...]]]:
         reply = self._ask("bounds", ranges=_pack_ranges(slices), columns=list(names), batches=batches)
         for partition, start, end, bounds in reply:
-            yield partition, start, end, tuple(map(_unpack_bounds, names, bounds))
+            yield partition, start, end, tuple(map(_unpack_bounds, bounds))
 
     def close(self) -> None:
         """Does nothing, because a remote reader keeps nothing open."""
 
 
-def _unpack_bounds(name: str, packed: Sequence[Any] | None) -> Bounds | None:
-    bounds = None if packed is None else Bounds(*packed)
-    # A broker before 0.7 takes a nested field for a column that its files lack, and answers that it is all null.
-    return None if bounds and bounds.nulls == bounds.rows and len(path_of(name)) > 1 else bounds
+def _unpack_bounds(packed: Sequence[Any] | None) -> Bounds | None:
+    return None if packed is None else Bounds(*packed)
 
 
 def _pack_ranges(slices: Sequence[Slice]) -> list[list[int]]:

@@ -4,23 +4,21 @@ from __future__ import annotations
 
 from typing import Any
 
-from jjq.api.features import require
 from jjq.api.views import ViewMode
 from jjq.client.session import ClientSession
 
 
 class RemoteViews:
-    """Implements `Views`. An older broker has none."""
+    """Implements `Views`."""
 
     def __init__(self, session: ClientSession) -> None:
         self._connection = session.connection
-        self._is_supported = session.current_features().views
 
     def names(self) -> list[str]:
-        return list(self._connection.ask("views")) if self._is_supported else []
+        return list(self._connection.ask("views"))
 
     def get(self, name: str) -> dict[str, Any] | None:
-        definition: dict[str, Any] | None = self._connection.ask("view", name=name) if self._is_supported else None
+        definition: dict[str, Any] | None = self._connection.ask("view", name=name)
         return definition
 
     def put(self, name: str, definition: dict[str, Any], mode: ViewMode) -> bool:
@@ -33,5 +31,4 @@ class RemoteViews:
         return self._change("delete_view", name=name)
 
     def _change(self, action: str, **arguments: Any) -> bool:
-        require(self._is_supported, "store views")
         return bool(self._connection.act(action, once=True, **arguments))

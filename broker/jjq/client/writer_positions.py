@@ -5,49 +5,36 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from jjq.api.features import require
 from jjq.api.writer_positions import Removal, SubscriberOwner, TableQuery
 from jjq.client.session import ClientSession
 from jjq.history.queries import ReadTopic
 
 
 class RemoteWriterPositions:
-    """Implements `WriterPositions`. An older broker knows no removals, owners or queries."""
+    """Implements `WriterPositions`."""
 
     def __init__(self, session: ClientSession) -> None:
         self._session = session
 
     def accept(self, writer_id: str) -> None:
-        require(self._session.current_features().writer_positions, "accept a writer's gap")
         self._session.connection.act("accept_writer", writer_id=writer_id)
 
     def rewind(self, writer_id: str, version: int) -> None:
-        require(self._session.current_features().writer_positions, "rewind a writer")
         self._session.connection.act("rewind_writer", once=True, writer_id=writer_id, version=version)
 
     def removals(self, writer_id: str) -> list[Removal]:
-        if not self._session.current_features().writer_positions:
-            return []
         return [Removal(*fields) for fields in self._session.connection.ask("writer_removals", writer_id=writer_id)]
 
     def owners(self, subscribers: Sequence[str], query_id: str | None = None) -> list[SubscriberOwner]:
-        features = self._session.current_features()
-        if not features.writer_positions:
-            return []
-        arguments: dict[str, Any] = {"subscribers": list(subscribers)}
-        if features.table_queries:
-            arguments["query_id"] = query_id
-        owners = self._session.connection.ask("subscriber_owners", **arguments)
+        owners = self._session.connection.ask("subscriber_owners", subscribers=list(subscribers), query_id=query_id)
         return [SubscriberOwner(writer, names, _decode_sources(sources)) for writer, names, sources in owners]
 
     def table_queries(self, topic_id: str) -> list[TableQuery]:
-        if not self._session.current_features().table_queries:
-            return []
         queries = []
         for fields in self._session.connection.ask("table_queries", topic_id=topic_id):
             if fields["sources"] is not None:
                 fields["sources"] = _decode_sources(fields["sources"])
-            queries.append(TableQuery(**{name: fields[name] for name in TableQuery._fields if name in fields}))
+            queries.append(TableQuery(**fields))
         return queries
 
 

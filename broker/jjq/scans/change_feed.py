@@ -54,8 +54,6 @@ def check_feed(topic: TableSource) -> None:
             "instead, or replace the topic with one in which that column has another name",
             topic=topic.name,
         )
-    if topic.key and not topic._log.reads_change_feeds():
-        raise InvalidArgument("this broker is too old for a change feed; upgrade it")
 
 
 def _offsets_at(topic: TableSource, point: ReadPoint, log: LogAccess) -> dict[int, int] | str:

@@ -54,9 +54,8 @@ def _version_pages(topic: TableSource, after: Mapping[int, int], *, with_times: 
 
 
 def versions_after(topic: TableSource, offsets: Mapping[int, int]) -> Iterator[FeedVersion]:
-    """The versions that have records from these offsets on, oldest first. An older broker gives none."""
-    if topic._log.has_feed_versions():
-        yield from (version for page in _version_pages(topic, offsets) for version in page.later_versions)
+    """The versions that have records from these offsets on, oldest first."""
+    yield from (version for page in _version_pages(topic, offsets) for version in page.later_versions)
 
 
 def round_up_to_version(topic: TableSource, end_offsets: Mapping[int, int]) -> dict[int, int]:
@@ -162,10 +161,6 @@ def resolve_times(topic: TableSource, position: Any, *, end: bool) -> Any:
     positions = parse_for(position, topic.partitions, "end" if end else "start", topic._source.now_us())
     times = {time.us for time in positions.values() if isinstance(time, At)}
     if not times:
-        return position
-    if not topic._log.has_feed_versions():
-        if topic.config.timestamps == "producer" or not topic.key:
-            history.warn_of_late_changes(topic, "is on a broker that selects changes by their records' timestamps")
         return position
     ends_by_time = {time: topic._log.visible_ends(time) for time in times}
     inexact_times = [time for time, (_, is_exact) in ends_by_time.items() if not is_exact]

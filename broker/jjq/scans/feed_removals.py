@@ -65,7 +65,7 @@ def warn_of_removals(
     redacted_at = last_redacted(topic.row)
     this_read = PreviousRead(start_offset_sum=sum(bounds.start for bounds in offsets), redacted_at=redacted_at)
     read_ends = {p: start for p, start in start_offsets.items() if start > emptied_at(topic.row, p)}
-    if topic.key or not read_ends or not topic._log.has_feed_versions():
+    if topic.key or not read_ends:
         return this_read
 
     def may_have_read_before(time: int) -> bool:

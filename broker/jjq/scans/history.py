@@ -200,7 +200,7 @@ def is_first_load(topic: TableSource, since: int | None = None) -> bool:
     If the time `since` is given, the table must not have been created or renamed after that time.
     """
     replaced_at = topic.row.swap.last_replaced_at
-    if not replaced_at or last_emptied(topic.row) or not topic._log.has_feed_versions():
+    if not replaced_at or last_emptied(topic.row):
         return False
     own_versions = topic._log.feed_versions(-1, 1).later_versions
     if not own_versions or not own_versions[0].number or own_versions[0].time < replaced_at:

@@ -102,7 +102,7 @@ def current_rows(
         topic.refresh()
         if topic.row == definition:
             break
-    if topic.key and topic._log.reads_tables(skip=False):
+    if topic.key:
         return _read_parts(topic, keys, columns, metadata, skip)
     return _scan_table(topic, keys, columns, metadata, skip)
 

@@ -380,7 +380,7 @@ def _check_offsets_are_own(topic: TableSource, end_offsets: Mapping[int, int]) -
     """
     matches = [
         version
-        for version in (topic._log.versions(None, ANY_VERSION) if topic._log.has_versions() else ())
+        for version in topic._log.versions(None, ANY_VERSION)
         if end_offsets.items() <= {partition: end for partition, (end, _) in enumerate(version.places)}.items()
     ]
     event = f"topic {topic.name!r} was corrected or replaced at {format_iso(topic.row.swap.last_replaced_at)}"

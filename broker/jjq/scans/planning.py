@@ -20,7 +20,7 @@ from jjq.access.topic_state import TopicState, partition_of
 from jjq.base.checks import counted
 from jjq.columns import compute as pc
 from jjq.config import has_bases
-from jjq.errors import DamagedSegment, DataLoss, InvalidArgument
+from jjq.errors import DamagedSegment, DataLoss
 from jjq.filters.predicates import Column, IsNull, OneOf
 from jjq.filters.pruning import Filter, intersect
 from jjq.model import NOW, PartitionOffsets, Slice, TablePart, TableRead, TableSnapshot
@@ -49,10 +49,6 @@ def plan(scan: Scan, log: LogAccess, *, use_caches: bool = True) -> list[Part]:
     """
     topic = scan.topic
     partitions = range(topic.partitions) if scan.partitions is None else topic.check_partitions(scan.partitions)
-    if scan.where is not None and not topic._log.extends_tables():
-        raise InvalidArgument(
-            "this broker is too old for where; upgrade it, or read without where and filter the result"
-        )
     check_order(scan.start, scan.end, topic.partitions, partitions)
     ranges, base_snapshots = _resolve_ranges(scan, log, partitions)
     backdated_ranges = _with_backdated_rows(scan, ranges)
@@ -69,9 +65,7 @@ def plan(scan: Scan, log: LogAccess, *, use_caches: bool = True) -> list[Part]:
         return record_parts
     latest.warn_of_ordinary_marker(topic)
     snapshots_help = has_bases(topic.row.config) or (use_caches and not scan.deletes)
-    in_store = (
-        snapshots_help and topic.uses_snapshots(skip=scan.skip) and (not scan.deletes or topic._log.extends_tables())
-    )
+    in_store = snapshots_help and topic.uses_snapshots(skip=scan.skip)
     if in_store or scan.where is not None:
         parts = {
             partition: Part(topic.id, rows, current=True, deletes=scan.deletes) for partition, rows in ranges.items()
@@ -277,7 +271,7 @@ def omitted_base_rows(topic: TableSource, start: Any, partitions: Iterable[int] 
     if isinstance(start, Mapping):
         start_positions = [start.get(p) for p in partitions or range(topic.partitions)]
     starts_in_log = all(isinstance(position, int) or str(position) == "latest" for position in start_positions)
-    if starts_in_log or not topic._log.reads_tables(skip=False):
+    if starts_in_log:
         return 0
     # The handle's settings are not consulted, because they may be from before the topic got a history.
     if not (bases := {snapshot.partition: snapshot for snapshot in topic._log.snapshots() if snapshot.is_base}):
@@ -329,8 +323,7 @@ def plan_first_batch(log: LogAccess, ranges: Sequence[TablePart], *, current: bo
     ranges = [rows for rows in ranges if _base_end(topic, rows, base_snapshots) is not None]
     if not current:
         return _with_first_deletes(log, _plan_record_parts(log, ranges, base_snapshots))
-    parts = [Part(topic.id, rows, True, deletes=rows.partition not in base_snapshots) for rows in ranges]
-    return [part for part in parts if not part.deletes or topic._log.extends_tables()]
+    return [Part(topic.id, rows, True, deletes=rows.partition not in base_snapshots) for rows in ranges]
 
 
 def _with_first_deletes(log: LogAccess, parts: list[Part]) -> list[Part]:

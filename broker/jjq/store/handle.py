@@ -1091,7 +1091,7 @@ class Store(AsyncClosing, HidesInternals):
         """The `cold` part of `stats`, with the bytes of each topic. An embedded store also checks the bucket now."""
         stats = self.stats()
         names = ("name", "local_bytes", "cold_bytes", "backlog_bytes", "backlog_files")
-        cold = stats.get("cold", {"url": None})  # older brokers have none
+        cold = stats["cold"]
         topics = [{name: topic.get(name) for name in names} for topic in stats["topics"]]
         warning = self.backend.check_cold_store() or cold.get("warning")
         return {**cold, "warning": warning, "topics": topics}

@@ -13,7 +13,8 @@ from pyarrow import flight
 
 import jjq
 from jjq import wire
-from jjq.client import connection, staging
+from jjq.client import staging
+from jjq.client.put_stream import put_stream
 from tests.support.brokers import serving
 
 pytestmark = pytest.mark.slow
@@ -23,14 +24,14 @@ import itertools
 import sys
 import pyarrow as pa
 import jjq
-from jjq.client import connection
+from jjq.client.put_stream import put_stream
 
 class Interrupting:
     def __init__(self, number):
         self.left = number
 
     def __call__(self, frame, event, _):
-        if frame.f_code is not connection.put_stream.__code__:
+        if frame.f_code is not put_stream.__code__:
             return None
         self.left -= event == "line"
         if not self.left and event == "line":
@@ -71,7 +72,7 @@ REFUSED = flight.FlightUnauthorizedError("no", extra_info=wire.encode({"code": "
 def test_stage_does_not_mistake_a_new_write_for_the_rest_of_an_aborted_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, errors: list[BaseException]
 ) -> None:
-    send, left = connection.put_stream, iter(errors)
+    send, left = put_stream, iter(errors)
 
     def broken_off(*args: Any) -> None:
         send(*args)

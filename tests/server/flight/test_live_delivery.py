@@ -331,12 +331,9 @@ def test_an_idle_stream_is_closed(subscriber, remote, monkeypatch):
 
 
 @directory_only
-@pytest.mark.parametrize("cause", ["limit", "older broker"])
-def test_a_refused_stream_falls_back_to_actions(local, topic, tmp_path, monkeypatch, cause):
+def test_a_refused_stream_falls_back_to_actions(local, topic, tmp_path):
     with served(local, tmp_path, max_subscriptions=1) as server, jjq.connect(server.url, retry_s=0) as store:
         subscriber = store.create_subscriber("t")
-        if cause == "older broker":
-            monkeypatch.setattr(wire, "STREAM_HEADER", "unknown")
         with server._server._stream_slots, spy(BrokerLink, "action") as calls:
             for _ in range(20):  # the refusal races with the request
                 store.backend.connection.ping()

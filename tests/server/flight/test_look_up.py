@@ -9,7 +9,6 @@ import jjq
 from jjq.client.connection import Connection
 from jjq.server.auth.guard import Guard
 from jjq.server.auth.tokens import TokenFile
-from jjq.server.flight.actions import ACTIONS
 from jjq.server.flight.server import FlightServer
 from jjq.server.settings import ServerSettings
 
@@ -45,11 +44,6 @@ def test_a_get_is_one_request(remote):
     ) as request:
         assert remote.get(1) == {"id": 1}
     assert request.call_count == 1
-
-
-def test_a_get_works_after_a_broker_without_the_action_takes_over(remote, monkeypatch):
-    monkeypatch.delitem(ACTIONS, "look_up")
-    assert remote.get(1) == {"id": 1}
 
 
 def test_a_lookup_needs_permission_to_read(local, remote):

@@ -20,7 +20,7 @@ from pyarrow import flight
 import jjq
 from jjq import wire
 from jjq.server.flight.actions import ACTIONS
-from tests.support.flight import RunningServer, code_of, failure
+from tests.support.flight import RunningServer, code_of, failure, numbered
 from tests.support.stores import assert_intact, without_active_file
 from tests.support.tiers import by_tier
 
@@ -90,7 +90,7 @@ def test_repeated_session_request_is_executed_once(front: RunningServer) -> None
     about = {"handle": 1, "subscriber": [made["name"], made["id"], made["topic_id"]]}
 
     def pop(number: int, **more: Any) -> list[bytes]:
-        told = front.act("pop", {"args": about, "session": "a session", "id": number, **more})
+        told = front.act("pop", {"args": numbered(about), "session": "a session", "id": number, **more})
         return [each[6] for each in told["records"]]
 
     assert [pop(1), pop(1), pop(2), pop(1, again=True)] == [[b"a"], [b"a"], [b"b"], [b"a"]]
@@ -107,7 +107,7 @@ def test_repeated_request_gets_the_reply_that_was_encoded_first(front: RunningSe
         return results[-1]
 
     monkeypatch.setitem(ACTIONS, "report", report)
-    body = {"args": {}, "session": "a session", "id": 1}
+    body = {"args": numbered({}), "session": "a session", "id": 1}
     assert front.act("report", body) == {"rows": [1]}
     results[0]["rows"].append(2)
     assert front.act("report", body | {"again": True}) == {"rows": [1]}
@@ -116,12 +116,19 @@ def test_repeated_request_gets_the_reply_that_was_encoded_first(front: RunningSe
 
 def test_argument_names_that_are_not_text_are_refused(front: RunningServer) -> None:
     with pytest.raises(flight.FlightServerError) as caught:
-        front.act("topic", {"args": wire.wrap_value({1: "t"})})
+        front.act("topic", {"args": wire.wrap_value(numbered({1: "t"}))})
     assert code_of(caught.value) == "invalid_argument"
 
 
 def test_restarted_broker_refuses_requests_that_may_have_been_executed(front: RunningServer) -> None:
-    body = {"args": {"name": "t"}, "session": "a session", "id": 1, "once": True, "again": True, "broker": "another"}
+    body = {
+        "args": numbered({"name": "t"}),
+        "session": "a session",
+        "id": 1,
+        "once": True,
+        "again": True,
+        "broker": "another",
+    }
     with pytest.raises(flight.FlightServerError, match="restarted") as caught:
         front.act("create_topic", body)
     assert code_of(caught.value) == "broker_unavailable"
@@ -238,7 +245,7 @@ def test_actions_answer_any_input_without_leaking_internals(front: RunningServer
     @settings(SAFE, max_examples=by_tier(default=12, full=40))  # there are sixty actions
     @given(given_args, st.booleans(), JSON)
     def fuzz(args: dict[str, Any], in_session: bool, more: Any) -> None:
-        body: Any = {"args": args, "session": "a session", "id": more} if in_session else args
+        body: Any = {"args": numbered(args), "session": "a session", "id": more} if in_session else args
         if in_session and "handle" in args:
             del body["id"]  # otherwise most requests would fail on it
         error = failure(lambda: front.act(name, body))
@@ -304,7 +311,7 @@ def test_pause_requires_a_boolean(front: RunningServer) -> None:
     about = {"handle": 1, "channel": [topic.id, "c", channel.id, 10, "host", 7]}
     for action, args in (("pause_topic", {"topic_id": topic.id}), ("pause_channel", about)):
         with pytest.raises(flight.FlightError, match="paused"):
-            front.act(action, {"args": {**args, "paused": "no"}, "session": "a session"})
+            front.act(action, {"args": numbered({**args, "paused": "no"}), "session": "a session"})
     assert not channel.paused
 
 
@@ -315,7 +322,7 @@ def test_consumer_host_and_pid_are_validated(front: RunningServer, host: str, pi
     channel = front.store.channel("t", "c", create=True)
     about = {"handle": 1, "channel": [topic.id, "c", channel.id, 10, host, pid]}
     with pytest.raises(flight.FlightError, match="consumer host"):
-        front.act("receive", {"args": about, "session": "a session"})
+        front.act("receive", {"args": numbered(about), "session": "a session"})
     assert channel.consumers() == []
 
 

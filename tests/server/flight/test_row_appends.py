@@ -8,7 +8,6 @@ from pyarrow import flight
 
 import jjq
 from jjq import wire
-from jjq.api.features import Features
 from jjq.client.log import AppendStreams
 from jjq.server.flight.sessions import FlightSessions
 from tests.compat.harness import broker
@@ -89,8 +88,7 @@ def test_each_topic_needs_its_own_permission(store, tmp_path):
 
 
 @linux
-@pytest.mark.parametrize("successor", ["restarted", "older"])
-def test_a_resent_message_writes_only_the_missing_parts(store, client, monkeypatch, successor):
+def test_a_resent_message_writes_only_the_missing_parts(store, client, monkeypatch):
     send, once = AppendStreams._send, FlightSessions.run_once
 
     def lose_reply(*arguments):
@@ -98,8 +96,6 @@ def test_a_resent_message_writes_only_the_missing_parts(store, client, monkeypat
         with failing_sync(store.topic("b"), 1, ".arrows"):
             send(*arguments)
         assert numbers(store, "b") == [0, 1, 0]
-        if successor == "older":
-            roll_back(monkeypatch)
         raise flight.FlightUnavailableError("lost")
 
     def forgetful(sessions, session, about, act, instead=None):
@@ -138,19 +134,6 @@ def test_a_message_that_is_resent_after_a_correction_is_written_once(request, tm
                 producer.flush()
         assert producer.failed == 0
         assert [numbers(client, name) for name in NAMES] == [[0, 1, 2] * 2, [1, 2] * 2, [0, 1, 2] * 2]
-
-
-def roll_back(monkeypatch):
-    def refuse(*_):
-        raise jjq.InvalidArgument("unknown command")
-
-    monkeypatch.setattr("jjq.server.flight.streams.append_rows", refuse)
-    monkeypatch.setattr("jjq.server.flight.actions.Features", lambda: Features(appends_rows=False))
-
-
-def test_pushes_continue_after_the_broker_is_rolled_back(client, monkeypatch):
-    roll_back(monkeypatch)
-    assert produce(client, 1) == [1] * 6
 
 
 def test_an_old_handle_does_not_round_a_widened_float(store, client):

@@ -25,7 +25,7 @@ from jjq.server.flight import sessions as flight_sessions
 from jjq.server.flight import streams
 from jjq.server.flight.actions import report_error
 from tests.support.brokers import serving
-from tests.support.flight import RunningServer, code_of, failure
+from tests.support.flight import RunningServer, code_of, failure, numbered
 
 SESSION, PRODUCER = "a session of ours", b"abcdef"
 VALUES = pa.schema([("value", pa.binary())])
@@ -47,7 +47,7 @@ class Appending:
 
     def __init__(self, front: RunningServer, topic_id: str, **more: Any) -> None:
         command = {"append": topic_id, "session": SESSION, "producer": PRODUCER, **more}
-        descriptor = flight.FlightDescriptor.for_command(wire.encode(command))
+        descriptor = flight.FlightDescriptor.for_command(wire.encode_request(command))
         self.writer, self.reader = front.client.do_put(descriptor, VALUES)
 
     def send(self, message: bytes) -> dict[str, Any]:
@@ -119,7 +119,7 @@ def test_malformed_append_command_is_refused(front: RunningServer, odd: dict[str
 def test_stage_with_an_invalid_owner_is_refused(front: RunningServer, owner: Any) -> None:
     topic = front.act("create_topic", {"name": "t"})["id"]
     about = {"topic_id": topic, "session": SESSION, "handle": 1, "number": 1, "rows": 0, "owner": owner}
-    command = flight.FlightDescriptor.for_command(wire.encode({"stage": about}))
+    command = flight.FlightDescriptor.for_command(wire.encode_request({"stage": about}))
     writer, reader = front.client.do_put(command, VALUES)
     writer.done_writing()
     error = failure(reader.read) or failure(writer.close)
@@ -129,7 +129,9 @@ def test_stage_with_an_invalid_owner_is_refused(front: RunningServer, owner: Any
 
 def test_aborted_stage_write_resumes_where_it_stopped(front: RunningServer) -> None:
     topic = front.act("create_topic", {"name": "t"})
-    command = wire.encode({"stage": {"session": SESSION, "handle": 1, "number": 0, "rows": 3, "topic_id": topic["id"]}})
+    command = wire.encode_request(
+        {"stage": {"session": SESSION, "handle": 1, "number": 0, "rows": 3, "topic_id": topic["id"]}}
+    )
     batches = [pa.record_batch([pa.array([each], pa.binary())], VALUES) for each in (b"a", b"b", b"c")]
     descriptor = flight.FlightDescriptor.for_command(command)
 
@@ -152,7 +154,7 @@ def test_aborted_stage_write_resumes_where_it_stopped(front: RunningServer) -> N
         writer.done_writing()
         assert json.loads(bytes(reader.read())) == {"rows": 3}
         writer.close()
-    staged = front.act("stage_finish", {"args": {"handle": 1, "writes": 1}, "session": SESSION})
+    staged = front.act("stage_finish", {"args": numbered({"handle": 1, "writes": 1}), "session": SESSION})
     front.act("commit", {"staged": staged})
     assert values(front, "t") == [b"a", b"b", b"c"]
 
@@ -303,7 +305,7 @@ def test_large_unacknowledged_responses_are_bounded(front: RunningServer) -> Non
 
 def send_object(front: RunningServer, topic_id: str, size: int, **record: Any) -> Any:
     command = {"object": {"topic_id": topic_id, "value": b"v", **record, "session": SESSION, "id": 1, "done": 0}}
-    writer, reader = front.client.do_put(flight.FlightDescriptor.for_command(wire.encode(command)), VALUES)
+    writer, reader = front.client.do_put(flight.FlightDescriptor.for_command(wire.encode_request(command)), VALUES)
     with writer:
         for start in range(0, size, 1000):
             writer.write_metadata(b"\0" + bytes(min(1000, size - start)))

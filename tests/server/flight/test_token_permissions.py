@@ -11,7 +11,7 @@ from pyarrow import flight
 
 import jjq
 from jjq.server.auth.tokens import TokenFile
-from tests.support.flight import RunningServer
+from tests.support.flight import RunningServer, numbered
 
 # The permission that each operation needs on topic `mine`. `operation` is rebuilt for each token, so all start from the
 # same store.
@@ -98,7 +98,7 @@ def test_session_belongs_to_the_token_that_started_it(tmp_path: Path) -> None:
     other, _ = tokens.create("other", read=("*",))
     made = RunningServer(tmp_path / "store")
     try:
-        body = {"args": {}, "session": "a session"}
+        body = {"args": numbered({}), "session": "a session"}
         made.act("ping", body, mine)
         with pytest.raises(flight.FlightUnauthorizedError, match="session"):
             made.act("close_session", body, other)
@@ -113,12 +113,12 @@ def test_revoked_topic_cannot_be_followed_by_naming_another(tmp_path: Path) -> N
         mine, other = made.store.create_topic("mine"), made.store.create_topic("other")
         mine.push(b"a")
         secret, _ = tokens.create("reader", read=("mine", "other"))
-        body = {"session": "a session", "args": {"handle": 1, "topic_id": mine.id, "places": [[0, 0, 0]]}}
+        body = {"session": "a session", "args": numbered({"handle": 1, "topic_id": mine.id, "places": [[0, 0, 0]]})}
         assert len(made.act("follow", body, secret)["records"]) == 1
         mine.push(b"b")
         tokens.revoke("reader")
         secret, _ = tokens.create("reader", read=("other",))
-        body["args"] = {"handle": 1, "topic_id": other.id, "places": [[0, 0, 0]]}
+        body["args"] = numbered({"handle": 1, "topic_id": other.id, "places": [[0, 0, 0]]})
         with pytest.raises(flight.FlightUnauthorizedError, match="'mine'"):
             made.act("follow", body, secret)
     finally:

@@ -311,11 +311,6 @@ class Channel(HidesInternals, Handle):
         )
 
     @property
-    def _can_release(self) -> bool:
-        """Whether the store can release deliveries. An older broker cannot."""
-        return True
-
-    @property
     def _collect_s(self) -> float:
         """How long an event loop has to collect a coroutine's records before they are released."""
         return max(0.05, self.ack_timeout / 10)

@@ -56,7 +56,7 @@ class GroupInfo:
 
     `topics` are those in which it has offsets or to which its members subscribe. `partitions` has all their partitions,
     except for the topics that are `damaged`. `protocol` is the members' `group.protocol`, "classic" or "consumer". It is
-    None without members, and from a broker up to version 0.7.0.
+    None without members.
     """
 
     name: str
@@ -105,12 +105,12 @@ class GroupInfo:
 
 
 def unpack_group(packed: Mapping[str, Any]) -> GroupInfo:
-    """The inverse of `GroupInfo.to_dict`. It ignores the fields of later versions."""
+    """The inverse of `GroupInfo.to_dict`."""
 
     def build(kind: Any, values: Mapping[str, Any]) -> Any:
         return kind(*(values[name] for name in kind.__dataclass_fields__))
 
     members = [build(GroupMember, member) for member in packed["members"]]
     partitions = [build(GroupPartition, partition) for partition in packed["partitions"]]
-    group: GroupInfo = build(GroupInfo, {"protocol": None, **packed, "members": members, "partitions": partitions})
+    group: GroupInfo = build(GroupInfo, {**packed, "members": members, "partitions": partitions})
     return group

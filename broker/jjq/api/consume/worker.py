@@ -302,7 +302,7 @@ class ChannelWorker:
         prefetch_count = 0
         # A crash costs every held job an attempt. So do not prefetch if jobs have only one attempt, or after a
         # redelivery, which may have crashed a worker before.
-        if self._channel._can_release and self._channel.max_attempts != 1 and not self._is_retrying:
+        if self._channel.max_attempts != 1 and not self._is_retrying:
             spare_slots = (self._channel.max_in_flight - concurrency) // 2  # the rest is for unsent acknowledgements
             starting_soon = int(concurrency * _AHEAD_S / max(self._mean_job_s, 1e-6))
             prefetch_count = min(spare_slots, starting_soon)
@@ -384,7 +384,7 @@ class ChannelWorker:
         self._pending_settlements.setdefault(settlement, []).extend(jobs)
 
     def _release_waiting_locked(self) -> None:
-        if self._waiting_jobs and self._channel._can_release:
+        if self._waiting_jobs:
             self._queue_locked(RELEASE, self._waiting_jobs)
             self._waiting_jobs.clear()
 

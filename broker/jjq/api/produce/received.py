@@ -166,7 +166,7 @@ def rows_request(
         names = row_format.types
         if any(type(row) is not list or len(row) != len(names) for row in values):
             raise InvalidArgument(f"topic {topic.name!r} has a schema, so a row must be a list of its columns' values")
-        # Clients check JSON text. Refusing an older client's row here would also fail the rows that it sent with it.
+        # Clients check JSON text. Refusing one row here would also fail the rows that it sent with it.
         checked_rows = [row_format.check_types(dict(zip(names, row, strict=True))) for row in values]
         request = checked_request(row_format, checked_rows, keys, headers, stamps=None)
         if request.size > min(topic._record_bytes, max_record_bytes):
@@ -264,7 +264,9 @@ def _build_batch_request(topic: Topic, batch: pa.RecordBatch, max_record_bytes: 
     rows: pa.Table = topic.retry_schema(conform_to_current_schema)
     if topic.key:
         if keys.null_count:
-            raise InvalidArgument(f"topic {topic.name!r} is keyed, but the client sent no key; upgrade the client")
+            raise InvalidArgument(
+                f"topic {topic.name!r} is keyed, but the client sent no key; derive `_key` from the row, or push to the topic's path"
+            )
         _, rows = with_declared_keys(topic, rows, keys)
     topic.check_records([keys, *rows.columns], limit, check)
     if headers.null_count < len(headers):

@@ -12,10 +12,8 @@ from typing import Any
 
 import jjq
 from jjq import wire
-from jjq.api.features import Features
 from jjq.api.topic import Topic
 from jjq.base.checks import check_bool, check_int, short_repr
-from jjq.config import to_stored_settings
 from jjq.errors import DamagedSegment, InvalidArgument, JjqError, StoreError, StoreFormat, TopicDeleted, TopicNotFound
 from jjq.model import StagedFile, TopicRow, check_name_is_current, is_hidden
 from jjq.server.auth.guard import PERMISSION_FOR, Caller, Guard
@@ -63,9 +61,9 @@ class FlightState:
         self._mutex = threading.Lock()
 
     def announcement(self) -> dict[str, Any]:
-        """This broker's ID, its offer of streams and, on a shared store, the brokers to which a client can fail over."""
+        """This broker's ID and, on a shared store, the brokers to which a client can fail over."""
         cluster = {} if self.cluster is None else {"cluster": self.cluster.urls()}
-        return {"broker": self.sessions.broker, "streams": True, **cluster}
+        return {"broker": self.sessions.broker, **cluster}
 
     def upload_slot(self) -> ConcurrencyLimit:
         """Return a context to hold during an upload, which occupies a thread even when idle."""
@@ -172,13 +170,11 @@ class FlightCall:
         return self.session
 
 
-def run_action(name: str, call: FlightCall, args: object) -> Any:
+def run_action(name: str, call: FlightCall, args: Mapping[str, Any]) -> Any:
     """Run an action. Raises InvalidArgument for an unknown action or wrong arguments."""
     function = ACTIONS.get(name)
     if function is None:
         raise InvalidArgument(f"unknown action {short_repr(name)}; see ListActions")
-    if not isinstance(args, dict):
-        raise InvalidArgument(f"the arguments of {name} must be an object")
     try:
         _check_names(function, tuple(args))
     except TypeError as error:
@@ -234,7 +230,7 @@ def pack_topic(row: TopicRow) -> dict[str, Any]:
 
 @action
 def hello(call: FlightCall) -> dict[str, Any]:
-    """Return the protocol version, store identity, time and limits."""
+    """Return the protocol's number, the release, and the store's identity, time and limits."""
     return {
         "protocol": wire.PROTOCOL,
         "version": jjq.__version__,
@@ -242,8 +238,6 @@ def hello(call: FlightCall) -> dict[str, Any]:
         "read_only": call.store.read_only,
         "create_topics": call.store.create_topics,
         "default_partitions": call.state.settings.default_partitions,
-        **Features()._asdict(),
-        "parts": call.state.cluster is not None,
         "now_us": store_time_us(call.store),
         "silence_s": SILENCE_S,
         "max_record_bytes": call.state.settings.max_record_bytes,
@@ -278,12 +272,7 @@ def topic(call: FlightCall, name: Any) -> dict[str, Any]:
 
 @action
 def topic_by_id(call: FlightCall, topic_id: Any) -> dict[str, Any]:
-    topic = call.refreshed_topic("topic.describe", topic_id)
-    # Clients up to 0.3.0 call this action before they compute a table, and would ignore `sequence_by`. For a topic with
-    # that setting, the reply therefore has the settings in their stored form.
-    return pack_topic(topic.row) | (
-        {"config": to_stored_settings(topic.row.config)} if topic.config.sequence_by else {}
-    )
+    return pack_topic(call.refreshed_topic("topic.describe", topic_id).row)
 
 
 @action
@@ -327,7 +316,9 @@ def alter_topic(
     old_topic = call.topic_by_name("topic.alter", name)
     settings = check_object(settings, "settings")
     if settings.get("key") is not None and not old_topic.key:  # the copy could outlast any request
-        raise InvalidArgument("the client adds a key, by copying the topic; upgrade it to jjq 0.16 or later")
+        raise InvalidArgument(
+            "this action cannot add a key, which copies the topic; use `jjq topic alter` or `alter_topic` in Python"
+        )
     topic = call.store.alter_topic(
         name,
         partitions=partitions,
@@ -416,23 +407,11 @@ def resolve(
     return list(topic.resolve(position, end=end, partitions=partitions, closed=closed).items())
 
 
-def _fields_for_client(call: FlightCall, values: dict[str, Any], cold: bool) -> dict[str, Any]:
-    """Return a report's fields without the store's location, and with the cold store's fields only if `cold`.
-
-    Clients of version 0.1.0 fail on fields that they do not know, so newer clients ask for them.
-    """
-    cold_fields = ("local", "cold_path", "archived", "archived_bytes", "evicted", "evicted_bytes", "cold_deleted")
-    omitted_fields = () if check_bool(cold, "cold") else cold_fields
-    return hide_location(call.store, {name: value for name, value in values.items() if name not in omitted_fields})
-
-
 @action
-def segments(
-    call: FlightCall, topic_id: Any, partition: Any = None, cold: bool = False, pinned: bool = False
-) -> list[dict[str, Any]]:
-    """List segments, with paths relative to the store. `cold` adds the cold store's fields."""
+def segments(call: FlightCall, topic_id: Any, partition: Any = None, pinned: bool = False) -> list[dict[str, Any]]:
+    """List segments, with paths relative to the store."""
     all_segments = call.topic("read", topic_id, pinned=pinned).segments(partition)
-    return [_fields_for_client(call, segment.to_dict(), cold) for segment in all_segments]
+    return [hide_location(call.store, segment.to_dict()) for segment in all_segments]
 
 
 @action
@@ -466,16 +445,10 @@ def stats(call: FlightCall, topic: Any = None) -> dict[str, Any]:
 
 
 @action
-def maintain(
-    call: FlightCall, grace_us: Any = None, cold: bool = False, tables: bool = False, optimized_id: Any = None
-) -> dict[str, Any]:
-    """Run maintenance and return its report. `cold` adds the cold store's fields, and `tables` those of snapshots."""
+def maintain(call: FlightCall, grace_us: Any = None, optimized_id: Any = None) -> dict[str, Any]:
+    """Run maintenance and return its report."""
     call.caller.authorize("maintain", None)
-    # Older clients reject unknown fields.
-    omitted_fields = () if check_bool(tables, "tables") else ("snapshots", "snapshot_bytes")
-    report = internals(call.store).maintain(None, grace_us, optimized_id)
-    fields = _fields_for_client(call, report.to_dict(), cold)
-    return {name: value for name, value in fields.items() if name not in omitted_fields}
+    return hide_location(call.store, internals(call.store).maintain(None, grace_us, optimized_id).to_dict())
 
 
 @action

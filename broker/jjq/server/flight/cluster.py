@@ -9,7 +9,6 @@ from dataclasses import asdict, astuple, replace
 from typing import Any
 
 from jjq import wire
-from jjq.base.checks import check_bool
 from jjq.errors import DataLoss, InvalidArgument
 from jjq.model import Slice
 from jjq.server.flight.actions import MAX_RANGES, FlightCall, action, check_strings
@@ -17,14 +16,10 @@ from jjq.wire import Ticket
 
 
 @action
-def brokers(call: FlightCall, other_urls: Any = False) -> list[dict[str, Any]]:
-    """List the live brokers of a shared store. `other_urls` adds that key, which clients of 0.2.0 reject."""
+def brokers(call: FlightCall) -> list[dict[str, Any]]:
+    """List the live brokers of a shared store."""
     call.caller.authorize("stats", None)
-    omitted_fields = () if check_bool(other_urls, "other_urls") else ("other_urls",)
-    return [
-        {key: value for key, value in asdict(info).items() if key not in omitted_fields}
-        for info in call.store.brokers()
-    ]
+    return [asdict(info) for info in call.store.brokers()]
 
 
 @action

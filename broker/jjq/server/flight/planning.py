@@ -23,7 +23,7 @@ def _pack_slice(log_slice: Slice, files: bool) -> list[Any]:
     """
     fields: list[Any] = [log_slice.partition, log_slice.start, log_slice.end, log_slice.lineage, log_slice.bytes]
     if log_slice.cold_url and log_slice.segment is not None:
-        # Clients before 0.4 cannot read a pack member. Without `cold_url`, they ask the broker for its rows.
+        # A pack member has a field of its own, because its object is not a whole segment.
         is_pack_member = "#" in str(log_slice.segment.key)
         name = "pack_url" if is_pack_member else "cold_url"
         fields.append(segment_to_json(log_slice.segment) | {name: log_slice.cold_url})

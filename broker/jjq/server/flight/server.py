@@ -273,8 +273,13 @@ class _Server(flight.FlightServerBase):  # type: ignore[misc]
         if not isinstance(body, dict):
             raise InvalidArgument(f"the body of {name} must be an object, not {short_repr(body)}")
 
+        args = body.get("args", body)
+        if not isinstance(args, dict):
+            raise InvalidArgument(f"the arguments of {name} must be an object")
+        args = wire.check_protocol(args, is_required="args" in body)
+
         def act() -> bytes:
-            return wire.encode(run_action(name, call, body.get("args", body)))
+            return wire.encode(run_action(name, call, args))
 
         session = body.get("session") if "args" in body else None
         if session is None:
@@ -333,12 +338,13 @@ class _Server(flight.FlightServerBase):  # type: ignore[misc]
     def do_get(self, context: flight.ServerCallContext, ticket: flight.Ticket) -> flight.GeneratorStream:
         with self._count_request("do_get"):
             call = self._begin_call(context, len(ticket.ticket))
-            fields = wire.decode(ticket.ticket)
-            if isinstance(fields, dict) and fields.keys() == {"object"}:
+            message = wire.decode(ticket.ticket)
+            fields = wire.check_protocol(message) if isinstance(message, dict) else {}
+            if fields.keys() == {"object"}:
                 schema, batches = objects.read(call, fields["object"])
-            elif isinstance(fields, dict) and "table" in fields:
+            elif "table" in fields:
                 schema, batches = table_tickets.read(call, fields)
-            elif isinstance(fields, dict) and fields.keys() == {"staged_keys"}:
+            elif fields.keys() == {"staged_keys"}:
                 schema, batches = table_tickets.read_staged_keys(call, fields["staged_keys"])
             else:
                 schema, batches = read(call, wire.Ticket.unpack(ticket.ticket))

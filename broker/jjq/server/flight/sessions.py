@@ -35,7 +35,7 @@ _MAX_CLOSED_IDS = 10_000  # closed sessions and handles, so that late requests c
 _BROKER_PREFIX = re.compile(r"([0-9a-f]{32}):")  # in a cluster, a session ID starts with the ID of its broker
 
 log = logging.getLogger("jjq.server")
-# The body of the running request. Older brokers ignore unknown fields here, whereas they reject unknown arguments.
+# The body of the running request.
 envelope: ContextVar[Mapping[str, Any]] = ContextVar("envelope")
 # Tells whether the client of the running action has gone.
 is_cancelled: ContextVar[Callable[[], bool]] = ContextVar("is_cancelled", default=bool)

@@ -22,14 +22,12 @@ MAX_INLINE_BYTES = 8 << 20  # of one stage, whose rows are in the reply that fin
 
 
 @action
-def writers(call: FlightCall, queries: bool = False) -> list[Any]:
+def writers(call: FlightCall) -> list[Any]:
     call.caller.authorize("writer.list", None)
     rows = []
     for writer in call.store.writers():
-        row: list[Any] = [writer.id, writer.query_id, writer.last_batch, writer.updated_at]
-        if queries:
-            row.append(None if writer.query is None else asdict(writer.query))
-        rows.append(row)
+        query = None if writer.query is None else asdict(writer.query)
+        rows.append([writer.id, writer.query_id, writer.last_batch, writer.updated_at, query])
     return rows
 
 

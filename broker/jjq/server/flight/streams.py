@@ -53,7 +53,7 @@ def plan_read(call: FlightCall, descriptor: flight.FlightDescriptor) -> tuple[pa
     args = {"topic": _topic_name(descriptor)} if descriptor.path else wire.decode(descriptor.command or b"")
     if not isinstance(args, Mapping):
         raise InvalidArgument("a command must be an object with a topic and read options")
-    options = dict(args)
+    options = wire.check_protocol(args)
     name = options.pop("topic", None)
     topic_id = options.pop("topic_id", None)
     topic = call.topic_by_name("read", name) if topic_id is None else call.topic("read", topic_id)
@@ -166,6 +166,8 @@ def put(call: FlightCall, descriptor: flight.FlightDescriptor, upload: FlightUpl
         return
     command = wire.decode(descriptor.command or b"")
     fields = command if isinstance(command, Mapping) else {}
+    uses_session = bool(fields.keys() & {"session", "stage", "object"})
+    fields = wire.check_protocol(fields, is_required=uses_session)
     if "append" in fields and fields.keys() <= {"append", "session", "producer", "name"}:
         call.topic("push", fields["append"])
         _AppendStream(call, fields).serve(upload)
@@ -291,7 +293,7 @@ class _AppendStream:
                 outcome = append_to_partitions(
                     topic, row_counts, partition_count, batch, stamps, limit, push_id, receipts
                 )
-                return self._build_partitions_reply(*outcome, may_be_partial="since" in fields or "partial" in fields)
+                return self._build_partitions_reply(*outcome)
             return append(topic, partition, partition_count, batch, stamps, limit, push_id)
 
         def act_unless_done() -> Any:
@@ -338,19 +340,11 @@ class _AppendStream:
         with call.state.sessions.get(self._session, call.caller.name) as session:
             return call.state.sessions.run_once(session, fields, act, act_unless_done)
 
-    def _build_partitions_reply(
-        self, requests: Sequence[tuple[int, Append]], error: JjqError | None, *, may_be_partial: bool
-    ) -> dict[str, Any]:
-        """Return the reply to an append to several partitions, with each one's offset and timestamp, and any `error`.
-
-        Without `may_be_partial`, the client cannot handle a partial failure, so `error` is raised as an unknown
-        outcome.
-        """
+    def _build_partitions_reply(self, requests: Sequence[tuple[int, Append]], error: JjqError | None) -> dict[str, Any]:
+        """Return the reply to an append to several partitions, with each one's offset and timestamp, and any `error`."""
         reply: dict[str, Any] = {"parts": [(request.offset, request.timestamp) for _, request in requests]}
         if error is None:
             return reply
-        if not may_be_partial:
-            raise outcomes.as_unknown_error(error) from error
         failed_partitions = [partition for partition, request in requests if request.error is not None]
         return reply | {"failure": report_error(error, self._call.state), "failed": failed_partitions}
 

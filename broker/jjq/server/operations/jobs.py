@@ -12,7 +12,7 @@ from jjq.server.auth.guard import PERMISSION_FOR, Caller
 from jjq.server.operations.reports import hide_location
 from jjq.store import Store
 
-HIDDEN_TOPIC = "(hidden)"  # released clients expect text, and no topic can have this name
+HIDDEN_TOPIC = "(hidden)"  # no topic can have this name
 
 
 def may_see_reader(caller: Caller, sources: Collection[str], targets: Collection[str]) -> bool:

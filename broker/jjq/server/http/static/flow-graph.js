@@ -3,7 +3,7 @@
 // A node is {key, kind, name, detail, href, attention, problems, inputs, outputs}. The last two are sets of nodes.
 
 import { age, compact } from "./format.js";
-import { firstProblem, hasProblems, readerHash, readerKind, readersIn } from "./readers.js";
+import { firstProblem, hasProblems, readerHash, readerKind } from "./readers.js";
 import { topicHash } from "./routes.js";
 
 export const newNode = (fields) => ({ ...fields, inputs: new Set(), outputs: new Set() });
@@ -70,7 +70,7 @@ class Graph {
 // Returns the nodes. A topic that nothing reads or writes has none.
 export function flowNodes(history) {
   const graph = new Graph(history);
-  for (const reader of readersIn(history.stats)) graph.addReader(reader);
+  for (const reader of history.stats.readers) graph.addReader(reader);
   return [...graph.nodes.values()];
 }
 

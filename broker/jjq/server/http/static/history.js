@@ -27,7 +27,7 @@ export class StatsHistory {
       channels: sum(stats.channels, (each) => each.depth),
       groups: sum(stats.groups, (each) => each.records),
       pipes: sum(stats.pipes, (pipe) => pipe.lag),
-      jobs: sum(stats.jobs ?? [], (job) => job.lag),
+      jobs: sum(stats.jobs, (job) => job.lag),
     });
   }
 

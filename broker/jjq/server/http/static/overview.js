@@ -16,7 +16,7 @@ import { transactionTable } from "./transactions.js";
 
 // `tiers` holds the byte counts of the store, or of the topic with its `name`. Replaced topics and drafts are added.
 export function storageFigures(tiers, stats, session) {
-  const hidden = [...stats.hidden ?? [], ...stats.retired ?? []].filter((each) => each.topic === (tiers.name ?? each.topic));
+  const hidden = [...stats.hidden, ...stats.retired].filter((each) => each.topic === (tiers.name ?? each.topic));
   const bytes = (key) => tiers[key] + sum(hidden, (each) => each[key]);
   const [localBytes, coldBytes] = [bytes("local_bytes"), bytes("cold_bytes")];
   if (session.shared) return [["In PostgreSQL", size(localBytes)], ["In object storage", size(coldBytes)]];
@@ -131,8 +131,7 @@ export function overviewPage({ history, session }) {
     space.update(stats.store);
     const statusOf = statusFinder(stats);
     const withStatus = (kind, consumer) => ({ ...consumer, kind, ...statusOf(kind, `${consumer.topic}/${consumer.name}`) });
-    const listedJobs = stats.jobs ?? [];  // a cluster may still have an older broker
-    jobs.update(listedJobs.map((job) => ({ ...job, ...statusOf(job.kind, job.id) })));
+    jobs.update(stats.jobs.map((job) => ({ ...job, ...statusOf(job.kind, job.id) })));
     jobsCard.hidden = !stats.jobs?.length;
     pipes.update(stats.pipes);
     pipesCard.hidden = stats.pipes.length === 0;

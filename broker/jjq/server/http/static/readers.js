@@ -6,7 +6,6 @@ const KINDS = {
   query: "Spark query", export: "Delta export", pipe: "Pipe", subscriber: "Subscriber", channel: "Channel", group: "Kafka group",
 };
 
-export const readersIn = (stats) => stats.readers ?? [];  // a cluster may still have an older broker
 export const readerKind = (reader) => KINDS[reader.kind] ?? reader.kind;
 export const hasProblems = (reader) => reader.problems?.length > 0;
 export const hasProblem = (reader, code) => reader.problems?.some((problem) => problem.code === code);
@@ -20,6 +19,6 @@ export function readerHash({ kind, name, sources }) {
 
 // Returns a function that gives the `state` and `problems` of a reader.
 export function statusFinder(stats) {
-  const statuses = new Map(readersIn(stats).map(({ kind, id, state, problems }) => [`${kind} ${id}`, { state, problems }]));
+  const statuses = new Map(stats.readers.map(({ kind, id, state, problems }) => [`${kind} ${id}`, { state, problems }]));
   return (kind, id) => statuses.get(`${kind} ${id}`);
 }

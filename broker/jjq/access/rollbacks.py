@@ -33,13 +33,6 @@ def with_rollback(topic: TopicRow, new_period: Rollback) -> TopicRow:
     return replace(topic, config=topic.config | {ROLLBACKS: stored_periods})
 
 
-def inherit_rollbacks(source_topic: TopicRow, copy: TopicRow) -> TopicRow:
-    """Gives a topic's periods to the copy that takes over its past."""
-    if ROLLBACKS not in source_topic.config:
-        return copy
-    return replace(copy, config=copy.config | {ROLLBACKS: source_topic.config[ROLLBACKS]})
-
-
 def loss_at(topic: TopicRow, name: str, time_us: int, failovers: Iterable[Failover]) -> DataLoss | None:
     """Returns the error for a time between a backup and its restore or during a failover, or None for any other."""
     for period in rollbacks_of(topic):

@@ -246,6 +246,8 @@ class DirectoryHousekeeping:
         elif self._is_garbage(path) or self._catalog.snapshots.has(path.stem):
             return
         elif sidecars.is_rewrite(body):
+            if topic.name.startswith(DRAFT_PREFIX):  # a revert writes its bases without the maintenance lock
+                return
             if is_newer(self._root, self._catalog, path) or self._lacks_files(topic, partition, path.parent):
                 raise StoreError(
                     f"{path} was kept, because the catalog may be outdated; run `jjq verify`", path=str(path)

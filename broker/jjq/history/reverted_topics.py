@@ -1,13 +1,17 @@
 """Finds an earlier state of a topic in the copy that a revert has made of it. This module does no I/O.
 
-The copy has the same records in the same order, so each partition's offsets differ by one number. A base snapshot is
-the exception: its rows are copied without their gaps, but no state from before its end can be read anyway.
+The copy has the same records in the same order, so each partition's offsets differ by one number. A copy by 0.17.0 or
+earlier has the rows of a base as records without their gaps, but no state from before a base's end can be read anyway.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
+
+# An entry beside the stored settings of a copy whose original had lost its oldest records. It has the offsets at which
+# the copy would begin if it had them.
+ORIGINAL_STARTS = "original_starts"
 
 
 class RevertedTopic(NamedTuple):
@@ -20,14 +24,20 @@ class RevertedTopic(NamedTuple):
     emptied_at: int
     shifts: Sequence[int]  # how much higher the offsets are in the copy
     copy_lineages: Sequence[int]
+    lineage_starts: Sequence[
+        Sequence[int]
+    ] = ()  # the partition, number and first offset of each lineage after the first
 
     @classmethod
     def load(cls, stored_fields: Mapping[str, Any]) -> RevertedTopic:
-        return cls(**{name: stored_fields[name] for name in cls._fields})
+        return cls(**{name: stored_fields[name] for name in cls._fields if name in stored_fields})
 
-    def offset_in_copy(self, partition: int, offset: int) -> int:
-        """Converts an offset. One from before the start of the log counts as that start."""
-        return max(offset, self.starts[partition]) + self.shifts[partition]
+    def has_position(self, partition: int, end: int, lineage: int) -> bool:
+        """Whether the topic still had the records that were before `end` in that lineage."""
+        if lineage == self.lineages[partition]:
+            return True
+        later_starts = [start for p, number, start in self.lineage_starts if p == partition and number > lineage]
+        return bool(later_starts) and end <= min(later_starts)
 
     def positions_in_copy(
         self, positions: Sequence[tuple[int, int]], removed: int | None
@@ -42,9 +52,9 @@ class RevertedTopic(NamedTuple):
         added_partitions = [(0, lineage) for lineage in self.lineages[len(positions) :]]
         copy_positions = []
         for partition, (end, lineage) in enumerate([*positions, *added_partitions]):
-            if end < self.starts[partition] or lineage != self.lineages[partition]:
+            if end < self.starts[partition] or not self.has_position(partition, end, lineage):
                 return None
-            copy_positions.append((self.offset_in_copy(partition, end), self.copy_lineages[partition]))
+            copy_positions.append((end + self.shifts[partition], self.copy_lineages[partition]))
         return copy_positions
 
     def for_next_copy(self, copy: RevertedTopic) -> RevertedTopic | None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from jjq.access.read_point import ReadPoint
+from jjq.access.read_point import ReadPoint, last_emptied
 from jjq.history.versions import Version
 from jjq.model import TopicRow
 from jjq.scans.history import initial_start_offsets
@@ -24,7 +24,9 @@ def point_in_copy(copy: TopicRow, point: ReadPoint, *, needs_all_records: bool) 
         return point
     if removed is not None:
         removed = sum(initial_start_offsets(copy))
-    return replace(point, topic_id=copy.id, places=tuple(end_positions), emptied_at=0, removed=removed)
+    # A copy by 0.17.0 or earlier lacks the time at which its original was emptied.
+    emptied_at = point.emptied_at if last_emptied(copy) else 0
+    return replace(point, topic_id=copy.id, places=tuple(end_positions), emptied_at=emptied_at, removed=removed)
 
 
 def version_in_copy(copy: TopicRow, version: Version) -> list[tuple[int, int]] | None:

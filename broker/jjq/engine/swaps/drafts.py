@@ -63,6 +63,7 @@ def fill(
     *,
     inline_bytes: int = 0,
     is_tail: bool = False,
+    has_same_schemas: bool = False,
 ) -> None:
     """Commits `contents`, which are staged files and slices of the source topic, to a draft in their order.
 
@@ -70,7 +71,8 @@ def fill(
     `file_end_offsets` is None. It maps a staged file's ID to the source offset at which the file's records ended.
 
     `is_tail` marks records that were appended during a correction. Their small segments are rewritten together, because
-    copying them one at a time could not catch up with the writers. See `Backend.fill_draft`.
+    copying them one at a time could not catch up with the writers. `has_same_schemas` says that the draft has every
+    schema version of the source, so that segments with earlier columns are reused too. See `Backend.fill_draft`.
     """
     context.check_open(write=True)
     draft, source = (open_topic(context, context.topic_row(topic_id)) for topic_id in (draft_id, source_id))
@@ -83,7 +85,7 @@ def fill(
     rewritten_files = list[StagedFile]()
     try:
         plans = _plan_by_partition(log, contents)
-        copyable_files = _find_copyable_files(context, source, draft, plans)
+        copyable_files = _find_copyable_files(context, source, draft, plans, has_same_schemas)
         min_bytes = _SMALL_BYTES if is_tail else 0
         reused_files = context.storage.copier.copy(
             source.id, [file for file in copyable_files if file.length >= min_bytes]
@@ -175,7 +177,7 @@ def _covered_segment_id(content: _FileOrSlice) -> str:
 
 
 def _find_copyable_files(
-    context: Context, source: Topic, draft: Topic, plans: Sequence[Sequence[_FileOrSlice]]
+    context: Context, source: Topic, draft: Topic, plans: Sequence[Sequence[_FileOrSlice]], has_same_schemas: bool
 ) -> Iterator[ReusedFile]:
     """Yields the source's segments that the draft can reuse without rewriting them.
 
@@ -187,13 +189,13 @@ def _find_copyable_files(
     source_schema_of = context.metadata(source.id).physical_schema
     has_draft_schema = functools.cache(lambda version: source_schema_of(version).equals(schema, check_metadata=True))
     for content in itertools.chain(*plans) if source.partitions == draft.partitions else ():
-        if (
-            isinstance(content, Slice)
-            and content.segment
-            and _covered_segment_id(content)
-            and has_draft_schema(content.segment.schema_version)
-        ):
-            yield ReusedFile.of(content.segment, draft.row, content.partition)
+        if not (isinstance(content, Slice) and content.segment and _covered_segment_id(content)):
+            continue
+        file = ReusedFile.of(content.segment, draft.row, content.partition)
+        if has_same_schemas:
+            yield replace(file, schema_version=content.segment.schema_version)
+        elif has_draft_schema(content.segment.schema_version):
+            yield file
 
 
 def _check_unchanged(context: Context, draft: TopicRow) -> None:

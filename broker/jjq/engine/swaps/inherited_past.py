@@ -7,14 +7,13 @@ from collections.abc import Sequence
 
 from jjq.access.read_point import last_emptied
 from jjq.catalog import feed_versions
-from jjq.catalog.commit_times import has_commit_times
 from jjq.catalog.removal_times import record_removal
 from jjq.catalog.rows import MAX_OFFSET, Statements
 from jjq.catalog.snapshot_rows import snapshot_rows
 from jjq.history.reverted_topics import RevertedTopic
 from jjq.history.swap_record import SwapRecord
 from jjq.model import PartitionOffsets, TopicRow
-from jjq.scans.history import emptied_at, initial_start_offsets, table_start_offsets, visible_from
+from jjq.scans.history import initial_start_offsets, table_start_offsets, visible_from
 
 _MAX_REVERTED_TOPICS = 4  # a topic that is reverted again and again is a copy of a copy
 
@@ -42,41 +41,33 @@ def inherit(
         emptied_at=last_emptied(source),
         shifts=[new.end - old.end for old, new in zip(source_offsets, copy_offsets, strict=True)],
         copy_lineages=[bounds.lineage for bounds in copy_offsets],
+        lineage_starts=[list(row) for row in tx.rows("topic_lineage_starts", topic_id=source.id)],
     )
     _copy_commit_times(tx, reverted_topic, copy)
     _copy_feed_versions(tx, source, reverted_topic, copy)
-    base_until = max([source.swap.base_until, *(snapshot.max_ts for snapshot in base_snapshots)])
-    record = copy.swap._replace(base_until=base_until)
-
-    is_read_by_key = bool(source.config.get("key")) or source.config.get("cleanup_policy") == "compact"
-    has_lost_keys = is_read_by_key and any(
-        start > emptied_at(source, partition) for partition, start in start_offsets.items()
+    tx.run("drop_removal_time", topic_id=copy.id)
+    record_removal(tx, copy.id, _last_removal_time(tx, reverted_topic, copy.named_at))
+    ancestors = _list_reverted_topics(source, reverted_topic)
+    record = copy.swap._replace(
+        base_until=source.swap.base_until, copy_of=[ancestor._asdict() for ancestor in ancestors]
     )
-    if has_lost_keys:
-        # Past states of the table lack the keys of expired records, and the copy could not report that loss.
-        return record
-
-    complete_from = visible_from(source)
-    if is_read_by_key:
-        if has_commit_times(source.config):
-            complete_from = max(complete_from, base_until, reverted_topic.emptied_at)
-    elif any(bounds.start for bounds in copy_offsets):
-        tx.run("drop_removal_time", topic_id=copy.id)
-        record_removal(tx, copy.id, _last_removal_time(tx, reverted_topic, copy.named_at))
-    else:  # the catalog has no time of removal for a topic that starts at 0
-        complete_from = max(complete_from, _last_removal_time(tx, reverted_topic, copy.named_at))
-    periods = [[max(start, complete_from), end] for start, end in source.swap.current_during if complete_from < end]
+    visible_at = visible_from(source)
+    periods = [[max(start, visible_at), end] for start, end in source.swap.current_during if visible_at < end]
     if periods:
         record = record._replace(current_during=periods, history_from=periods[0][0])
-    return record._replace(copy_of=[ancestor._asdict() for ancestor in _list_reverted_topics(source, reverted_topic)])
+    return record
 
 
 def _list_reverted_topics(source: TopicRow, reverted_topic: RevertedTopic) -> list[RevertedTopic]:
     """Lists the source after the topics of which it is still a complete copy."""
-    if reverted_topic.emptied_at or reverted_topic.removed > sum(initial_start_offsets(source)):
+    if reverted_topic.removed > sum(initial_start_offsets(source)):
         return [reverted_topic]
-    ancestors = (RevertedTopic.load(stored).for_next_copy(reverted_topic) for stored in source.swap.copy_of)
-    return [*filter(None, ancestors), reverted_topic][-_MAX_REVERTED_TOPICS:]
+    ancestors = []
+    for stored_fields in source.swap.copy_of:
+        ancestor = RevertedTopic.load(stored_fields).for_next_copy(reverted_topic)
+        if ancestor is not None and reverted_topic.emptied_at in (0, ancestor.emptied_at):
+            ancestors.append(ancestor)
+    return [*ancestors, reverted_topic][-_MAX_REVERTED_TOPICS:]
 
 
 def _last_removal_time(tx: Statements, reverted_topic: RevertedTopic, now: int) -> int:
@@ -89,9 +80,7 @@ def _copy_commit_times(tx: Statements, reverted_topic: RevertedTopic, copy: Topi
     """Replaces the copy's commit times with those of the reverted topic, translated to the copy's offsets."""
     commits = []
     for committed_at, delay, offsets_json in tx.rows("topic_commit_times", topic_id=reverted_topic.id):
-        offsets = {
-            name: reverted_topic.offset_in_copy(int(name), offset) for name, offset in json.loads(offsets_json).items()
-        }
+        offsets = {name: offset + reverted_topic.shifts[int(name)] for name, offset in json.loads(offsets_json).items()}
         commits.append(
             {"topic_id": copy.id, "committed_at": committed_at, "delay": delay, "offsets": json.dumps(offsets)}
         )
@@ -102,17 +91,18 @@ def _copy_commit_times(tx: Statements, reverted_topic: RevertedTopic, copy: Topi
 def _copy_feed_versions(tx: Statements, source: TopicRow, reverted_topic: RevertedTopic, copy: TopicRow) -> None:
     """Copies the source's change feed versions to `copy`, so that each record keeps its version number.
 
-    If a failover or repair has changed a lineage, nothing is copied, and all records get the revert's version.
+    A version whose last records a failover or repair has lost is left out, so its others count for the next version.
     """
     versions = []
     for version in feed_versions.read_after(tx, source, -1, MAX_OFFSET):
-        if version.lineages != reverted_topic.lineages[: len(version.lineages)]:
-            return
+        positions = enumerate(zip(version.ends, version.lineages, strict=False))
+        if not all(reverted_topic.has_position(partition, end, lineage) for partition, (end, lineage) in positions):
+            continue
         end_offsets = version.ends + [0] * (source.partitions - len(version.ends))
         values = version._asdict()
         values["topic_id"] = copy.id
         values["ends"] = json.dumps(
-            [reverted_topic.offset_in_copy(partition, end) for partition, end in enumerate(end_offsets)]
+            [end + shift for end, shift in zip(end_offsets, reverted_topic.shifts, strict=True)]
         )
         values["lineages"] = json.dumps(reverted_topic.copy_lineages)
         versions.append(values)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 
 from jjq.catalog.rows import Statements
@@ -9,19 +10,15 @@ from jjq.config import TopicConfig
 from jjq.engine.early_closes import CLOSED_EARLY, WEIGHTS, weighting_of
 from jjq.history.versions import Change
 from jjq.model import DRAFT_PREFIX, Segment, TopicRow, is_hidden, is_replaced
-from jjq.plans.restoring import raised_limits
+from jjq.plans.restoring import RETENTION_LIMITS
 from jjq.storage.retention import inherit_weighting
 
 
-def after_swap(
-    tx: Statements, old_topic: TopicRow, new_topic: TopicRow, change: Change | None, was_draft: bool
-) -> TopicRow:
+def after_swap(tx: Statements, old_topic: TopicRow, new_topic: TopicRow, change: Change | None) -> TopicRow:
     """Returns `new_topic` with the settings that keep its records from expiring sooner than in `old_topic`.
 
     `new_topic` replaces or copies `old_topic`. Both must be locked, with their active segments closed.
     """
-    if not was_draft:
-        return replace(new_topic, config=new_topic.config | raised_limits(old_topic, new_topic))
     config = TopicConfig.from_dict(new_topic.config)
     is_copy = change is not None and (change.removed is not None or change.operation in ("restore", "revert"))
     if not is_copy or not (config.retention_segments or config.retention_bytes):
@@ -47,6 +44,21 @@ def _read_closed_segments(tx: Statements, topic: TopicRow) -> dict[int, list[Seg
     for partition, *row in tx.rows("closed_segments", topic_id=topic.id):
         segments_by_partition.setdefault(partition, []).append(Segment(*row))
     return segments_by_partition
+
+
+def raised_limits(current_topic: TopicRow, replaced_topic: TopicRow) -> dict[str, int | None]:
+    """The limits that only `alter_topic` has raised or removed since the replacement. A revert keeps them."""
+    return {
+        name: current_topic.config.get(name)
+        for name in RETENTION_LIMITS
+        if (current_topic.config.get(name) or math.inf) > (replaced_topic.config.get(name) or math.inf)
+        and not current_topic.swap.has_changed(name, _replaced_at(replaced_topic))
+    }
+
+
+def _replaced_at(topic: TopicRow) -> int:
+    periods = topic.swap.current_during
+    return periods[-1][1] if periods else 0
 
 
 def select_expiring_topics(topics: list[TopicRow]) -> list[TopicRow]:

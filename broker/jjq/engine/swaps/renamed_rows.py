@@ -110,29 +110,24 @@ def take_name(
     """
     labelled_change = label.change if label else None
     was_draft = source.name.startswith(DRAFT_PREFIX)
-    reverted_topic = (
-        topics_by_name.get(replaced_name(new_topic.name)) if was_draft and labelled_change == COPY_OF_REPLACED else None
-    )
+    reverted_topic = topics_by_name[replaced_name(new_topic.name)] if labelled_change == COPY_OF_REPLACED else None
     old_topic = topics_by_name.get(new_topic.name)
     if old_topic is not None:
-        new_topic = inherited_retention.after_swap(
-            tx, reverted_topic or old_topic, new_topic, labelled_change, was_draft
-        )
+        new_topic = inherited_retention.after_swap(tx, reverted_topic or old_topic, new_topic, labelled_change)
         new_topic = _record_changed_settings(old_topic, new_topic)
         if label and label.details and label.details.command == ADD_KEY:
             state = new_topic.swap._replace(before_key=[old_topic.id, old_topic.swap.continues])
             new_topic = replace(new_topic, config=new_topic.config | {SWAP: state.to_stored_fields()})
-        if source.swap.mode in ("overwrite", None):  # it keeps the settings, or is a revert
+        if source.swap.mode == "overwrite":  # it keeps the settings, or is a revert
             tx.run("copy_pause", old=old_topic.id, new=new_topic.id)
         new_topic = inherit_redaction_time(old_topic, new_topic)
         if handover is None:  # a correction copies these with the topic's other entries
             tx.run("copy_letter_routes", old=old_topic.id, new=new_topic.id)
         new_topic = with_former_end_offsets(tx, old_topic, new_topic)
         new_topic = renames.inherit_names(old_topic, new_topic)
-        is_undo = not was_draft or bool(labelled_change and labelled_change.operation in _UNDO_OPERATIONS)
         if handover:
             new_topic = _continue_push_counts(tx, old_topic, new_topic, added=handover.added_totals)
-        elif is_undo:
+        elif labelled_change and labelled_change.operation in _UNDO_OPERATIONS:
             new_topic = _continue_push_counts(tx, old_topic, new_topic, added=(0, 0))
         else:
             new_topic = _continue_push_counts(tx, old_topic, new_topic, added=None)

@@ -1,16 +1,14 @@
-"""With stable offsets, a revert copies the replaced topic. The copy takes over what refers to that *reverted topic*."""
+"""A revert copies the replaced topic. The copy takes over what refers to that *reverted topic*."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
 
-from jjq.access.rollbacks import inherit_rollbacks
 from jjq.catalog.pipes import PipeProgress, copy_positions
 from jjq.catalog.rows import Statements
 from jjq.catalog.versions import closed_offsets
 from jjq.engine.swaps import inherited_past
-from jjq.history.continuation import Continuation
 from jjq.model import SWAP, PartitionOffsets, TopicRow
 
 _MAX_REVERTED_TOPICS = 64
@@ -26,22 +24,17 @@ def take_over(
         old_bounds = reverted_offsets[partition]
         new_bounds = offsets[partition]
         offset = min(progress.offset, old_bounds.end) - old_bounds.end + new_bounds.end
-        # A position in a base has no known offset in the copy, so the pipe must stop.
-        if progress.offset < old_bounds.start:
-            offset = max(0, min(offset, new_bounds.start - 1))
         return progress._replace(offset=offset, lineage=new_bounds.lineage)
 
     copy_positions(tx, reverted_topic.id, copy.id, move_progress)
     tx.run("copy_topic_meta", old=reverted_topic.id, new=copy.id)
-    continuation = copy.swap.continuation or Continuation.starting_at([0] * copy.partitions)._replace(
-        since=copy.named_at, numbered_by=copy.id
-    )
+    continuation = copy.swap.continuation
+    assert continuation is not None
     original_ids = [*reverted_topic.swap.reverted_topic_ids, *reverted_topic.earlier_ids, reverted_topic.id]
     continuation = continuation._replace(originals=original_ids[-_MAX_REVERTED_TOPICS:])
     if tx.row("has_route_from", topic_id=reverted_topic.id):
         continuation = continuation._replace(piped_floors=[bounds.end for bounds in reverted_offsets])
+    origin = reverted_topic.table_id if copy.table_id == copy.id else copy.table_id  # no topic had the name
     record = inherited_past.inherit(tx, reverted_topic, reverted_offsets, copy, offsets)
-    copy = inherit_rollbacks(reverted_topic, copy)
-    return replace(
-        copy, config=copy.config | {SWAP: record._replace(continues=continuation._asdict()).to_stored_fields()}
-    )
+    record = record._replace(origin=origin, continues=continuation._asdict())
+    return replace(copy, config=copy.config | {SWAP: record.to_stored_fields()})

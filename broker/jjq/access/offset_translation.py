@@ -37,7 +37,7 @@ def resume_at(row: TopicRow, topic_id: TopicRow | str | None, partition: int, of
     if translation.is_exact:
         return translation.offset
     if topic_id is None:
-        _warn_once(row.id, row.name, partition)
+        _warn_once(row.id, row.name)
     else:
         message = (
             "a reader of partition %d of topic %r was behind rows that a correction removed, so records may repeat"
@@ -95,11 +95,10 @@ def _moved_range_error(row: TopicRow, partition: int, first_offset: int, end: in
 
 
 @functools.lru_cache(maxsize=4096)
-def _warn_once(topic_id: str, name: str, partition: int) -> None:
-    """Warns that records may repeat. The cache limits this to once for each topic ID and partition."""
+def _warn_once(topic_id: str, name: str) -> None:
+    """Warns that records may repeat. The cache limits this to once for each topic ID."""
     _log.warning(
-        "a read of partition %d of topic %r starts before rows that a correction removed; if its offset is from before "
-        "that correction, records may repeat",
-        partition,
+        "a read of topic %r starts before rows that a correction removed; if its offset is from before that "
+        "correction, records may repeat",
         name,
     )

@@ -36,7 +36,6 @@ class Meta(enum.Enum):
     VIEW = "view {}", STORE, KEEP, DERIVE, KEEP
     DISCARDED_DRAFTS = "discarded drafts", STORE, KEEP, KEEP, KEEP
     DELETED_NAMES = "deleted names", STORE, KEEP, KEEP, KEEP
-    STABLE_OFFSETS = "keeps offsets {}", TABLE, KEEP, DERIVE, KEEP
     FIRST_TABLE = "first table {}", WRITER, KEEP, KEEP, KEEP
     UNLISTED = "unlisted {}", WRITER, KEEP, KEEP, KEEP
     ACCEPTED = "accepted {}", WRITER, KEEP, DROP, KEEP

@@ -164,22 +164,17 @@ class TableSource(TopicState):
         self._first_row = None
         return self
 
-    def _on_one_topic(
-        self, call: Callable[[], Result], *, may_switch: bool = False, switch_if_stable: bool = False
-    ) -> Result:
+    def _on_one_topic(self, call: Callable[[], Result], *, may_switch: bool = False) -> Result:
         """Runs a read, and repeats it if the handle switches to a successor meanwhile.
 
-        If the read raises TopicDeleted, `may_switch` lets the handle switch to any successor, and `switch_if_stable`
-        only to a successor with stable offsets. A consumer's handle always tries to switch.
+        If the read raises TopicDeleted, `may_switch` lets the handle switch. A consumer's handle always tries to switch.
         """
         while True:
             log = self._log
             try:
                 result = call()
             except JjqError as error:
-                if isinstance(error, TopicDeleted) and (
-                    may_switch or self._switches == "to consume" or switch_if_stable
-                ):
+                if isinstance(error, TopicDeleted) and (may_switch or self._switches == "to consume"):
                     self._switch(log)
                 if self._log is log:
                     raise

@@ -43,7 +43,6 @@ class TopicMetadata:
         self._catalog = catalog
         self._topic_id = topic_id
         self.drafted_version = 0  # of the schema, when this process last began to replace the topic
-        self.has_stable_offsets = False  # whether corrections are known to preserve the table's offsets
         self._physical_schemas: dict[int, pa.Schema] = {}
         self._templates: dict[int, RowsTemplate | None] = {}
         self._row_templates: dict[int, SingleRowTemplate | None] = {}

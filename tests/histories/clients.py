@@ -35,7 +35,6 @@ class Site:
     location: str
     shape: str
     partitions: int
-    is_marked: bool = False
     is_remote: bool = False
     is_cold: bool = False  # maintenance moves all its closed segments to a cold store
     spare_database: str | None = None  # the URL for a migration

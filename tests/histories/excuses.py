@@ -111,13 +111,6 @@ def busy_topic(case):
     return case.overlaps(*set(Kind) - {Kind.UPKEEP})
 
 
-@excuse("A replacement conflicts if the topic gets its mark meanwhile", Write, {"commit_conflict"})
-def first_mark(case):
-    if case.call.kind is not Kind.REPLACE or case.call.is_forced or case.history.is_marked:
-        return False
-    return any(call.keeps_offsets and call.overlaps(case.call.began, case.call.ended) for call in case.history.calls)
-
-
 @excuse("A write fails if its topic was replaced, renamed or deleted", Write, NO_TOPIC)
 def old_handle(case):
     return case.has_passed(*NEW_NAME)
@@ -178,7 +171,7 @@ def erased_during_read(case):
     "A read of an earlier table fails if its replaced topic is no longer kept", Read, {"data_loss", "topic_deleted"}
 )
 def read_of_erased_topic(case):
-    finishes_replaced_topic = "omits" in allowed(case.call.guarantee, Kind.REPLACE, True)
+    finishes_replaced_topic = "omits" in allowed(case.call.guarantee, Kind.REPLACE)
     return (case.call.view is View.PAST or finishes_replaced_topic) and case.may_lack_replaced_topic()
 
 
@@ -192,7 +185,7 @@ def undone_column(case):
 def undone_recreation(case):
     for undo in case.undoings:
         for write in case.history.between(undo.since, undo.ended, {Kind.RECREATE, Kind.RENAME}):
-            if undo.kind is Kind.ROLL_BACK and permits(allowed(case.call.guarantee, write.kind, True), case.finding):
+            if undo.kind is Kind.ROLL_BACK and permits(allowed(case.call.guarantee, write.kind), case.finding):
                 return True
     return False
 
@@ -201,7 +194,7 @@ def undone_recreation(case):
 def undone_partition(case):
     if case.call.view is not View.RECORDS:
         return False
-    words = allowed(case.call.guarantee, Kind.RECREATE, True)
+    words = allowed(case.call.guarantee, Kind.RECREATE)
     for undo in case.undoings:
         is_added_again = case.history.has_run("add_partition", undo.began, case.call.ended)
         if case.undoes(undo, "add_partition") and permits(words if is_added_again else {"error"}, case.finding):

@@ -23,9 +23,9 @@ def _parse() -> dict[str, dict[Kind, str]]:
 TABLE = _parse()
 
 
-def allowed(reader: str, kind: Kind, is_marked: bool) -> set[str]:
-    """The words in a cell. In `a / b`, the second part is for a marked topic."""
-    cell = TABLE[reader].get(kind, "ok").split("/")[-1 if is_marked else 0]
+def allowed(reader: str, kind: Kind) -> set[str]:
+    """The words in a cell."""
+    cell = TABLE[reader].get(kind, "ok")
     words = set(re.findall(r"\w+", cell)) - {"ok"}
     assert words <= WORDS, cell
     return words

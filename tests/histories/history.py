@@ -127,7 +127,6 @@ class Call:
     is_retryable: bool = False
     is_uncertain: bool = False  # it failed, but may have written
     binds_handle: bool = False  # it makes calls that a handle refuses once its topic is corrected
-    keeps_offsets: bool = False  # it may mark the topic, or is a consumer
     records: list[Record] = field(default_factory=list)  # as they were read or acknowledged
     clock_began_ms: int = 0  # on the wall clock, like the records' timestamps
     clock_ended_ms: int = 0
@@ -191,9 +190,8 @@ class Read(Call):
 
 
 class History:
-    def __init__(self, calls: Iterable[Call], is_marked: bool = False, is_keyed: bool = False) -> None:
+    def __init__(self, calls: Iterable[Call], is_keyed: bool = False) -> None:
         self.calls = sorted(calls, key=lambda call: call.began)
-        self.is_marked = is_marked
         self.is_keyed = is_keyed
         self.attempts = [call for call in self.calls if isinstance(call, Write)]
         self.writes = [write for write in self.attempts if not write.error or write.is_uncertain]

@@ -518,13 +518,6 @@ def vacuum(w: Writer) -> None:
         w.store.vacuum(TOPIC, 0)
 
 
-@operation(WRITER, 0)
-def leave_mark(w: Writer) -> None:
-    """Does what a topic's first Kafka reader does. Only scripts run this."""
-    with w.write(Kind.UPKEEP, keeps_offsets=True):
-        w.topic().keep_offsets()
-
-
 # Maintenance and recovery
 
 

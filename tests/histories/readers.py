@@ -32,7 +32,8 @@ class Reader(Client):
     guarantee: str
     view: View
     shapes = SHAPES
-    binds_handle = keeps_offsets = False  # see `Read`
+    binds_handle = False  # see `Read`
+    is_consumer = False  # the store knows its position
     can_start_at_end = False
     is_ordered = True  # unless it reads a keyed table
     since: float | None = None  # when its position was current, if that was before its last read
@@ -67,8 +68,7 @@ class Reader(Client):
         if self.position is None or self.failures or self.random.random() < 0.3:
             self.close_handle()
         fields = {
-            name: getattr(self, name)
-            for name in ("view", "guarantee", "run", "from_end", "binds_handle", "keeps_offsets", "since")
+            name: getattr(self, name) for name in ("view", "guarantee", "run", "from_end", "binds_handle", "since")
         }
         with self.recording(Read(client=self.name, name=f"at {self.position}", **fields)) as call:
             call.is_ordered = self.is_ordered and (
@@ -317,7 +317,7 @@ class Offsets(_Records):
 
 
 class Subscriber(_Records):
-    guarantee, keeps_offsets = "Subscriber", True
+    guarantee, is_consumer = "Subscriber", True
 
     def read(self):
         if self.position is None:
@@ -335,7 +335,7 @@ class Subscriber(_Records):
 
 
 class Channel(_Records):
-    guarantee, keeps_offsets = "Channel", True
+    guarantee, is_consumer = "Channel", True
     is_ordered = False  # a redelivery may follow later records
 
     def read(self):
@@ -355,7 +355,7 @@ class Channel(_Records):
 
 
 class Pipe(_Records):
-    guarantee, keeps_offsets, shapes = "Pipe", True, (RAW,)
+    guarantee, is_consumer, shapes = "Pipe", True, (RAW,)
 
     def read(self):
         name = self.consumer_name
@@ -391,7 +391,7 @@ class HttpCursor(_Records):
 class Kafka(_Records):
     """Saves its own offsets, as Spark and Flink do. If it starts at the end, its first run only lists that."""
 
-    guarantee, keeps_offsets = "Kafka, without a group", True
+    guarantee = "Kafka, without a group"
 
     def read(self):
         self.handle = self.handle or KafkaClient(self.site.kafka_port)
@@ -480,7 +480,7 @@ class KafkaWithEpochs(Kafka):
 
 
 class KafkaGroup(Kafka):
-    guarantee = "Kafka, with a group"
+    guarantee, is_consumer = "Kafka, with a group", True
 
     def read(self):
         self.handle = self.handle or KafkaClient(self.site.kafka_port)
@@ -549,7 +549,6 @@ class SparkCopy(SparkStream):
 
 class SparkSkippingStream(SparkStream):
     guarantee, options, shapes = "Spark stream with `skipChangeCommits`", ("skipChangeCommits",), (TYPED, RAW)
-    keeps_offsets = True
 
 
 class SparkFeed(SparkStream):

@@ -1,4 +1,4 @@
-"""Rule 5 of docs/guarantees.md: a record keeps its key, headers, timestamp, partition and order.
+"""Rule 5 of docs/guarantees.md: a record keeps its key, headers, timestamp, partition and order. No offset goes back.
 
 Each record that a client saw is compared with what was written, and with the first time that any client saw it.
 """
@@ -12,6 +12,7 @@ from itertools import pairwise
 from tests.histories.history import SWAPS, Call, Finding, History, Kind, Read, Record, Row, View, Write
 
 CLOCK_ERROR_MS = 5000  # the wall clock may be adjusted during a test
+OTHER_TABLE = {Kind.RENAME, Kind.RECREATE, Kind.ROLL_BACK}  # these give the name to a table with other offsets
 
 
 class RecordJudge:
@@ -30,6 +31,33 @@ class RecordJudge:
                 yield Finding(5, "changes", call, detail=str(changes[:5]))
             if isinstance(call, Read):
                 yield from self.check_order(call, records)
+        for run in self.history.runs.values():
+            table_reads = [read for read in run if read.view is View.TABLE and read.records]
+            for earlier_read, read in pairwise(table_reads):
+                yield from self.check_offsets_rise(earlier_read, read)
+
+    def check_offsets_rise(self, earlier_read: Read, read: Read) -> Iterator[Finding]:
+        """Checks that no record has moved down, and that no new record has an offset that the earlier read passed."""
+        period = earlier_read.began, read.ended
+        if self.history.between(*period, OTHER_TABLE):
+            return
+        if self.history.between(*period, [Kind.REPLACE]) and self.history.has_run("add_partition", *period):
+            return  # a partition that a replacement removes counts as recreated if it is added again
+        earlier_offsets = {}
+        end_offsets: dict[int | None, int] = defaultdict(int)
+        for record in earlier_read.records:
+            if record.offset is not None:
+                earlier_offsets[record.row] = record.offset
+                end_offsets[record.partition] = max(end_offsets[record.partition], record.offset + 1)
+        low_rows = []
+        for record in read.records:
+            origin = self.origins.get(record.row)
+            is_new = origin is not None and origin.began > earlier_read.ended
+            lowest_offset = end_offsets[record.partition] if is_new else earlier_offsets.get(record.row, 0)
+            if record.offset is not None and record.offset < lowest_offset:
+                low_rows.append(record.row)
+        if low_rows:
+            yield Finding(5, "goes back", read, detail=str(low_rows))
 
     def changes(self, call: Call, record: Record) -> Iterator[str]:
         row = record.row

@@ -52,7 +52,6 @@ def check(history: History) -> None:
 class _Judge:
     def __init__(self, history: History) -> None:
         self.history = history
-        self.keeps_offsets_from = min((call.began for call in history.calls if call.keeps_offsets), default=math.inf)
         self.timeline = Timeline(history)
         self.records = [(row, write, self.kept_until(row, write)) for write in history.writes for row in write.added]
 
@@ -74,11 +73,8 @@ class _Judge:
 
     def words(self, read: Read, writes: list[Write]) -> set[str]:
         """Returns the words in a reader's cells for these writes."""
-        marks = {self.history.is_marked}
-        if self.keeps_offsets_from <= read.ended:
-            marks.add(True)
         kinds = {write.kind for write in writes}
-        return set().union(*(allowed(read.guarantee, kind, is_marked) for kind in kinds for is_marked in marks))
+        return set().union(*(allowed(read.guarantee, kind) for kind in kinds))
 
     def kept_until(self, row: Row, origin: Write) -> float:
         """Returns the first moment at which a record may be gone. A later record with its key does not remove it."""
@@ -200,7 +196,7 @@ class _Judge:
         written = max((origin.ended for origin in matches if origin.began <= write.ended), default=0)
         begun = [read for read in self.history.reads if read.began <= write.ended]
         for last in {read.client: read for read in begun}.values():
-            words = allowed(last.guarantee, kind, self.history.is_marked)
+            words = allowed(last.guarantee, kind)
             current = (read for read in self.history.runs[last.client, last.run] if not read.error)
             has_read = any(written < read.began and read.ended < write.began for read in current)
             if "blocks" in words or ("waits" in words and not has_read):

@@ -17,7 +17,7 @@ from tests.histories.running import run_script
 
 pytestmark = pytest.mark.slow
 DAYS = "0 push_atomically 1 push_many 0"
-CONSUMERS = ["Subscriber", "Channel", "Pipe", "KafkaGroup"]
+CONSUMERS = [name for name, reader in READERS.items() if reader.is_consumer]
 
 
 @pytest.mark.parametrize(
@@ -31,18 +31,17 @@ CONSUMERS = ["Subscriber", "Channel", "Pipe", "KafkaGroup"]
     ],
 )
 def test_a_listed_combination_keeps_the_rules(sites, reader, steps):
-    site = sites("directory", shape=TYPED, partitions=2, is_marked=True)
+    site = sites("directory", shape=TYPED, partitions=2)
     check(run_script(site, [READERS[reader](0, False)], f"{DAYS} {steps}"))
 
 
 @pytest.mark.core
-@pytest.mark.parametrize("is_marked", [True, False])
-def test_a_cursor_outlasts_corrections_and_renames_only_if_offsets_are_kept(sites, is_marked):
-    site = sites("directory", shape=TYPED, partitions=2, is_marked=is_marked)
+def test_a_cursor_outlasts_corrections_and_renames(sites):
+    site = sites("directory", shape=TYPED, partitions=2)
     reader = READERS["HttpCursor"](0, False)
     steps = f"{DAYS} read {DAYS} delete_day rename_and_back {DAYS} delete_day rename_and_back {DAYS} delete_day read"
     check(run_script(site, [reader], steps))
-    assert reader.calls[-1].error == (None if is_marked else "topic_deleted")
+    assert reader.calls[-1].error is None
 
 
 @pytest.mark.core
@@ -111,7 +110,7 @@ def test_an_operation_during_a_load_keeps_the_rules(sites, monkeypatch, racer, s
         reader.step()
 
 
-@pytest.mark.parametrize(("shape", "is_marked"), [(TYPED, False), (TYPED, True), (KEYED, True)])
+@pytest.mark.parametrize("shape", [TYPED, KEYED])
 @pytest.mark.parametrize(
     "steps",
     [
@@ -124,10 +123,10 @@ def test_an_operation_during_a_load_keeps_the_rules(sites, monkeypatch, racer, s
     ],
 )
 @pytest.mark.sampled(2)
-def test_readers_keep_the_rules_through_several_changes(sites, shape, is_marked, steps):
-    site = sites("directory", shape=shape, partitions=2, is_marked=is_marked)
+def test_readers_keep_the_rules_through_several_changes(sites, shape, steps):
+    site = sites("directory", shape=shape, partitions=2)
     kinds = [kind for name, kind in READERS.items() if shape in kind.shapes and name not in CONSUMERS]
-    readers = [kind(0, False) for kind in kinds if is_marked or not kind.keeps_offsets]
+    readers = [kind(0, False) for kind in kinds]
     check(run_script(site, readers, f"{DAYS} {steps} {DAYS} {DAYS} read read read"))
 
 

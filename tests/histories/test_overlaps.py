@@ -20,7 +20,7 @@ from tests.support.tiers import sample
     ],
 )
 def test_a_load_keeps_the_rules_beside_another_writer(sites, shape, before, step, racer):
-    with two_writers(sites("directory", shape=shape, partitions=2, is_marked=shape == RAW)) as (owner, other):
+    with two_writers(sites("directory", shape=shape, partitions=2)) as (owner, other):
         owner.run_now(before)
         with Interruption(step, lambda: other.run_now(racer)) as interruption:
             owner.run_now("load_shared_day")
@@ -28,10 +28,10 @@ def test_a_load_keeps_the_rules_beside_another_writer(sites, shape, before, step
 
 
 @pytest.mark.parametrize("force", [False, True])
-@pytest.mark.parametrize(("is_marked", "step"), [(False, "revert_topic"), (True, "fill_draft")])
-def test_a_revert_keeps_the_rules_beside_appends(sites, is_marked, step, force):
-    with two_writers(sites("directory", shape=TYPED, partitions=2, is_marked=is_marked)) as (owner, other):
-        interruption = Interruption(step, lambda: other.run_now("send_to_kafka" if is_marked else "push_many"))
+@pytest.mark.parametrize("append", ["push_many", "send_to_kafka"])
+def test_a_revert_keeps_the_rules_beside_appends(sites, append, force):
+    with two_writers(sites("directory", shape=TYPED, partitions=2)) as (owner, other):
+        interruption = Interruption("fill_draft", lambda: other.run_now(append))
         owner.run_now("revert", force=force, beside=lambda: interruption)
         assert interruption.has_run, interruption.steps
 
@@ -69,7 +69,6 @@ RACES = [
     (TYPED, "load_shared_day load_shared_day", "load_shared_day"),
     (TYPED, "commit_stage", "swap"),
     (TYPED, "commit_stage", "delete_day erase_replaced"),
-    (TYPED, "overwrite", "leave_mark"),
     (RAW, "redact", "delete_day"),
     (KEYED, "load_day", "empty"),
     (KEYED, "load_day", "swap"),

@@ -25,9 +25,8 @@ def check_seed(processes, sites, backend, shape, seed, **size):
     seed = f"{backend} {shape} {seed}"
     draw = random.Random(seed)
     partitions = draw.choice([1, 2, 3, 5])
-    is_marked = draw.random() < 0.4
     is_cold = backend.startswith("directory") and draw.random() < 0.4
-    site = sites(backend, shape=shape, partitions=partitions, is_marked=is_marked, is_cold=is_cold)
+    site = sites(backend, shape=shape, partitions=partitions, is_cold=is_cold)
     check_mix(processes, site, Mix.draw(site, seed, **size))
 
 
@@ -76,7 +75,7 @@ def test_a_history_with_kills_keeps_the_rules(processes, sites, pytestconfig, sh
     ],
 )
 def test_a_kill_after_each_transaction_keeps_the_rules(processes, sites, shape, operation):
-    site = sites("directory", shape=shape, partitions=2, is_marked=True)
+    site = sites("directory", shape=shape, partitions=2)
     with processes.pipes() as (*_, forks), two_writers(site) as (owner, _):
         for step in itertools.count(1):
             if not run_and_kill(forks, owner, operation, step, only_commits=True):
@@ -98,6 +97,6 @@ RACES = {
 @pytest.mark.parametrize("backend", [pytest.param("directory", marks=pytest.mark.core), "postgres"])
 def test_readers_that_hardly_pause_keep_the_rules(processes, sites, backend, race):
     partitions, operations, readers = RACES[race]
-    site = sites(backend, shape=TYPED, partitions=partitions, is_marked=True)
+    site = sites(backend, shape=TYPED, partitions=partitions)
     steps = by_tier(default=6, full=30)
     check_mix(processes, site, Mix(0, [*operations, "maintain"], readers, rounds=1, steps=steps, rest=0.2))

@@ -80,6 +80,11 @@ CASES = {
     "changed timestamp": (5, [write(1, B), seen(2, time_ms=1)], seen(3, time_ms=2), seen(3, time_ms=1)),
     "changed partition": (5, [write(1, B), seen(2, partition=0)], seen(3, partition=1), seen(3, partition=0)),
     "moved offset": (5, [write(1, B, records=[Record(B, offset=1)]), seen(3, offset=0)], write(2), delete(2, A)),
+    "lower offset": (5, [write(1, B), seen(2, offset=1), delete(3, A)], seen(4, offset=0), seen(4, offset=1)),
+    "reused offset": (
+        5, [write(1, A), read("table", 2, Record(A, offset=0)), write(3, B, kind=Kind.REPLACE, removes=[A])],
+        seen(4, offset=0), seen(4, offset=1),
+    ),
     "reversed batch": (5, [write(1, A, B)], in_order(2, B, A), in_order(2, A, B)),
     "reversed writes": (5, [write(1, A), in_order(3, B, A)], write(2, B), write(1.2, B)),
     "changed order": (5, [write(1, A), write(1, B), in_order(2, B, A)], in_order(3, A, B), in_order(3, B, A)),

@@ -27,8 +27,8 @@ CHANGES = {
     Kind.RECREATE: {TYPED: ["recreate"], KEYED: ["recreate"]},
     Kind.ROLL_BACK: {TYPED: ["roll_back"], KEYED: ["roll_back"]},
 }
-# A reader that makes the topic keep its offsets would change what the others see, so it runs alone.
-ALONE = [name for name, reader in READERS.items() if reader.keeps_offsets]
+# A consumer can block a change that the other readers should see, so it runs alone.
+ALONE = [name for name, reader in READERS.items() if reader.is_consumer]
 TOGETHER = list({reader.guarantee: name for name, reader in reversed(READERS.items()) if name not in ALONE}.values())
 TWO_DAYS = "0 push_atomically 1 push_many"
 
@@ -58,7 +58,7 @@ def noticed(sites, backend, group, kind):
         names = [name for name in ([group] if group in ALONE else TOGETHER) if shape in READERS[name].shapes]
         starts = [(False, False), (True, False), *[(True, True)] * (group in ALONE)]
         for change, (is_behind, from_end) in itertools.product(changes if names else [], starts):
-            site = sites(backend, shape=shape, partitions=2, is_marked=group == "marked")
+            site = sites(backend, shape=shape, partitions=2)
             readers = [READERS[name](0, from_end) for name in names]
             found = findings(run_script(site, readers, script(change, is_behind)))
             for finding in found:
@@ -92,10 +92,10 @@ def test_only_cells_with_a_dash_have_no_script():
         if (backend, kind) != ("postgres", Kind.ROLL_BACK)
     ],
 )
-@pytest.mark.parametrize("group", ["unmarked", "marked", *ALONE])
+@pytest.mark.parametrize("group", ["together", *ALONE])
 def test_readers_notice_what_the_table_says(sites, backend, group, kind):
     rows = [READERS[name].guarantee for name in ([group] if group in ALONE else TOGETHER)]
-    expected = {row: words for row in rows if (words := allowed(row, kind, group == "marked"))}
+    expected = {row: words for row in rows if (words := allowed(row, kind))}
     assert noticed(sites, backend, group, kind) == expected
 
 
@@ -125,7 +125,7 @@ def test_no_reader_notices_any_other_operation(sites, backend, shape):
     ],
 )
 def test_records_outlast_copies_unchanged(sites, shape, steps):
-    site = sites("directory", shape=shape, partitions=2, is_marked=True, is_cold=shape != KEYED)
+    site = sites("directory", shape=shape, partitions=2, is_cold=shape != KEYED)
     readers = [READERS[name](0, False) for name in ("Table", "PointFeed", "Offsets", "KafkaWithEpochs")]
     check(run_script(site, readers, f"{TWO_DAYS} 0 push_many maintain read {steps} read"))
 
@@ -144,16 +144,19 @@ def test_an_epoch_reveals_a_recreation(sites):
 
 
 @pytest.mark.parametrize("change", ["rename_and_back", "repair", pytest.param("migrate", marks=pytest.mark.slow)])
-def test_a_mark_outlasts(sites, change):
+def test_a_plain_offset_stays_valid_at_a_correction_after(sites, change):
     site = sites("directory", shape=TYPED, partitions=2)
     steps = f"{TWO_DAYS} read {change} 0 delete_day {TWO_DAYS} {TWO_DAYS} read"
-    assert list(map(str, findings(run_script(site, [READERS["Kafka"](0, from_end=False)], steps)))) == []
+    assert (
+        list(map(str, findings(run_script(site, [READERS[name](0, False) for name in ("Offsets", "Kafka")], steps))))
+        == []
+    )
 
 
 @pytest.mark.parametrize(("then", "word"), [("", "error"), ("add_partition", "wrong")])
 def test_only_plain_positions_can_miss_that_a_restore_removed_their_partition(sites, then, word):
-    site = sites("directory", shape=TYPED, partitions=1, is_marked=True)
-    names = [name for name in [*TOGETHER, "Kafka"] if TYPED in READERS[name].shapes]
+    site = sites("directory", shape=TYPED, partitions=1)
+    names = [name for name in TOGETHER if TYPED in READERS[name].shapes]
     steps = f"{TWO_DAYS} bookmark swap add_partition {TWO_DAYS} read restore {then} {'push_atomically ' * 4} read read"
     found = findings(run_script(site, [READERS[name](0, False) for name in names], steps))
     assert [str(finding) for finding in found if not finding.excuse] == []

@@ -191,7 +191,4 @@ class Writer(Client):
         settings = {KEYED: {"schema": SCHEMA, "key": "id"}, TYPED: {"schema": SCHEMA}, RAW: {}}[self.site.shape]
         if self.site.is_cold:
             settings["local_retention_bytes"] = 0
-        topic = self.store.create_topic(name, partitions=self.site.partitions, segment_rows=8, **settings)
-        if self.site.is_marked:
-            topic.keep_offsets()
-        return topic
+        return self.store.create_topic(name, partitions=self.site.partitions, segment_rows=8, **settings)

@@ -96,6 +96,8 @@ nav:
           - reference/types.md
           - reference/tables.md
           - reference/corrections.md
+          - reference/partition-columns.md
+          - reference/versions.md
       - Python:
           - reference/python-api.md
           - reference/duckdb.md

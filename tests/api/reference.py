@@ -42,7 +42,7 @@ ELSEWHERE = {
     jjq.Store.overwrite_topic: "`key` names a column of record keys. See the "
     "[guide](../guides/correcting-data.md#fix-some-rows) and [rules](corrections.md#overwrites).",
     jjq.Store.restore_topic: "`time` is a [time or end offsets](topics.md#positions), or an earlier `ReadPoint`. "
-    "Returns a new handle. See the [rules](corrections.md#restores).",
+    "Returns a new handle. See the [rules](versions.md#restores).",
     jjq.Store.create_topic: "See the [settings](topics.md#settings), and the "
     "[forms of a schema](types.md#schemas-in-python). With `exist_ok`, an existing topic is returned if it has the "
     "given partitions, settings and columns.",
@@ -67,7 +67,7 @@ ELSEWHERE = {
     jjq.Store.redact: "See the [guide](../guides/redaction.md) and [rules](../guides/redaction.md#redaction).",
     jjq.Store.alter_pipe: "See the [settings](pipes.md#settings). `schema` declares further columns.",
     jjq.Store.sql: "`params` is a list for the placeholders `?`, or a dict for `$name`. See the [rules](duckdb.md).",
-    jjq.Topic.versions: "Without `up_to`, it first [records one](corrections.md#versions) for the latest pushes.",
+    jjq.Topic.versions: "Without `up_to`, it first [records one](versions.md#versions) for the latest pushes.",
     jjq.Store.create_pipe: "The other arguments are the [pipe's settings](pipes.md#settings).",
     jjq.Topic.change_feed: "See the [guide](../guides/change-feed.md) and [rules](tables.md#change-feeds).",
 }

@@ -18,10 +18,10 @@ from typing import Any, NamedTuple
 
 import pyarrow as pa
 
-import jjq
 from jjq import errors
 from jjq.base.checks import check_int, short_repr
 from jjq.base.offset_ranges import ranges_after
+from jjq.base.release import VERSION
 from jjq.classes.json_dicts import RowWithJson, with_json_names
 from jjq.errors import InvalidArgument, JjqError, ProtocolMismatch
 from jjq.model import ChannelRow, Record, Slice
@@ -183,7 +183,7 @@ class Release(NamedTuple):
 
     @classmethod
     def current(cls) -> Release:
-        return cls(PROTOCOL, jjq.__version__)
+        return cls(PROTOCOL, VERSION)
 
     def __str__(self) -> str:
         version = self.version or ("0.17.0 or earlier" if self.protocol == 1 else None)

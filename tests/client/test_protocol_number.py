@@ -15,7 +15,7 @@ from tests.support.cluster import Node, running_cluster
 from tests.support.flight import RunningServer, code_of, failure
 
 LATER = wire.PROTOCOL + 1
-LATER_RELEASE = f"import jjq.wire\njjq.wire.PROTOCOL = {LATER}\njjq.__version__ = '9.0.0'"
+LATER_RELEASE = f"import jjq.wire\njjq.wire.PROTOCOL = {LATER}"
 VALUES = pa.schema({"value": pa.binary()})
 
 

@@ -82,8 +82,8 @@ class RemoteStage(Stage):
             "partition": partition,
             "key": key,
             "default_partition": default_partition,
-            "inline_bytes": self._inline_bytes,  # brokers of 0.2 and earlier ignore it and return files
-            "owner": self._owner and (self._session.writer_name(self._owner[0]), self._owner[1]),
+            "inline_bytes": self._inline_bytes,
+            "owner": self._owner,
             "merge_schema": merge_schema,
             "statement_id": self._statement_id,
         }

@@ -63,7 +63,7 @@ def test_write_interrupted_at_any_line_prints_nothing(tmp_path: Path) -> None:
 
 
 LOST = flight.FlightUnavailableError("gone")
-REFUSED = flight.FlightUnauthorizedError("no", extra_info=wire.encode({"code": "forbidden", "message": "no"}))
+REFUSED = flight.FlightUnauthorizedError("no", extra_info=wire.encode(wire.pack_error(jjq.Forbidden("no"), "/store")))
 
 
 @pytest.mark.parametrize(

@@ -23,6 +23,7 @@ from jjq.base.urls import is_database_url
 from jjq.directory import layout
 from jjq.directory import root as directory
 from jjq.directory.storage import DirectoryStorage
+from jjq.directory.upgrading import lock_alone
 from jjq.engine.maintenance.run import Maintenance
 from jjq.errors import DamagedSegment, InvalidArgument, StoreError
 from jjq.format.codec import crc32c
@@ -32,6 +33,7 @@ from jjq.storage.bucket.object_store import CHUNK_BYTES, ObjectStore
 from jjq.storage.bucket.object_url import check_url
 from jjq.storage.cache import HotStore
 from jjq.storage.context import Context
+from jjq.storage.contracts import Storage
 from jjq.system import files
 from jjq.system.scratch import ScratchDirectory
 
@@ -93,15 +95,25 @@ def migrate(
 
 
 def upgrade(url: str | os.PathLike[str]) -> tuple[int, int]:
-    """Raises a shared store to the latest format, which older versions refuse. Returns its format before and after.
+    """Raises a shared store or a directory to the latest format now, as its first write would.
 
-    Raises StoreNotFound, or InvalidArgument for a directory or while a broker of an older version is running.
+    Returns its format before and after. Raises StoreNotFound, or StoreFormat while an earlier release uses the store.
     """
-    if not is_database_url(url):
-        raise InvalidArgument(f"{url} is a directory, which needs no upgrade; give the URL of a shared store")
-    from jjq.postgres import upgrading  # psycopg is optional
+    storage: Storage
+    if is_database_url(url):
+        from jjq.postgres import sql  # psycopg is optional
+        from jjq.postgres.storage import PostgresStorage
 
-    return upgrading.upgrade(str(url))
+        latest_format = sql.FORMAT
+        storage = PostgresStorage(url, None, create=False, read_only=False)
+    else:
+        latest_format = directory.FORMAT
+        storage = DirectoryStorage(url, create=False, read_only=False)
+    with contextlib.closing(storage):
+        pending_upgrade = storage.lifecycle.pending_upgrade
+        old_format = latest_format if pending_upgrade is None else pending_upgrade.stored_format()
+        storage.lifecycle.raise_format()
+    return old_format, latest_format
 
 
 def _read_retired(root: Path) -> dict[str, Any]:
@@ -123,13 +135,14 @@ def _read_retired(root: Path) -> dict[str, Any]:
 
 def _open_alone(root: Path) -> Context:
     fd = files.open_lock(root / layout.STORE_LOCK)
-    if not files.lock(fd, wait=False):
+    if users := lock_alone(root, fd):
         files.close(fd)
-        raise StoreError(f"{root} is open in {directory.describe_users(root)}; close it everywhere, then migrate it")
+        raise StoreError(f"{root} is open in {users}; close it everywhere, then migrate it")
     return Context(DirectoryStorage(root, create=False, read_only=False, lock_fd=fd), HotStore())
 
 
 def _seal(source: Context) -> None:
+    source.check_open(write=True)
     with Maintenance(source) as maintenance:
         for topic in source.catalog.topics():
             with source.storage.topics.lock(topic.id) as lock:

@@ -110,9 +110,9 @@ def test_failed_access_check_changes_nothing(tmp_path, url, bucket_proxy):
         with pytest.raises(jjq.ObjectStoreUnavailable):
             store.set_cold_store(missing)
         assert store.cold_status()["url"] is None
-        assert json.loads((store.path / "jjq.json").read_text())["format"] == 1
+        assert "cold_store" not in json.loads((store.path / "jjq.json").read_text())
         store.set_cold_store(f"{missing}&allow_bucket_creation=true")
-        assert json.loads((store.path / "jjq.json").read_text())["format"] == 2
+        assert "cold_store" in json.loads((store.path / "jjq.json").read_text())
 
 
 @pytest.mark.slow

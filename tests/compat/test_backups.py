@@ -5,7 +5,7 @@ import queue
 import pytest
 
 import jjq
-from jjq import recovery
+from jjq import migration, recovery
 from jjq.engine.maintenance import scheduler
 from jjq.server.run import Broker
 from jjq.server.settings import ServerSettings
@@ -86,10 +86,12 @@ def test_copy_is_maintained_only_after_a_write(directory, turns, name):
 
 def test_restored_store_that_a_release_wrote_to_is_maintained(directory, turns):
     with jjq.open(directory / "restored") as store:
+        migration.upgrade(directory / "restored")
         wait_until(lambda: has_expired(store))
 
 
 def test_served_copy_is_maintained(directory, turns):
+    migration.upgrade(directory / "unused")
     broker = Broker(ServerSettings(store=directory / "unused", flight_port=0, http=False))
     addresses = broker.start()
     try:

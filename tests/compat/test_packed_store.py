@@ -1,13 +1,10 @@
-"""Shared format 2: its adoption and its fixture."""
-
-import json
+"""Packs, which shared format 2 added: their adoption and their fixture."""
 
 import pyarrow as pa
 import pytest
 
 import jjq
-from jjq import migration
-from tests.compat.harness import V0_2, V0_4, run_cli, since
+from tests.compat.harness import V0_2, V0_4, since
 
 pytestmark = pytest.mark.slow
 
@@ -30,25 +27,14 @@ def packs_in(bucket):
 
 
 @pytest.mark.parametrize("release", BEFORE_PACKS, ids=str)
-def test_only_the_command_adopts_packs(release, tmp_path, database, bucket):
+def test_first_write_adopts_packs(release, tmp_path, database, bucket):
     url = release.restore("shared_store", tmp_path, database, bucket)
     with jjq.open(url, maintenance=False) as store:
         topic = store.create_topic("t", partitions=4, schema=IDS.schema)
         write(store, topic)
-        assert run_cli(["upgrade", "--store", url]).code == 2  # unconfirmed
-        assert (packs_in(bucket), database.sql("SELECT format FROM jjq.store")) == ([], "1")
-        for before in (1, 2):
-            done = run_cli(["upgrade", "--store", url, "--yes", "--json"])
-            assert json.loads(done.stdout) == {"previous_format": before, "format": 2}
-        write(store, topic)
         assert len(packs_in(bucket)) == 1
-        assert ids(topic) == sorted([*range(100)] * 2)
+        assert ids(topic) == list(range(100))
         assert store.verify().problems == []
-
-
-def test_a_directory_is_not_upgraded(tmp_path):
-    with pytest.raises(jjq.InvalidArgument):
-        migration.upgrade(tmp_path)
 
 
 @pytest.mark.parametrize("release", since(V0_4), ids=str)

@@ -23,11 +23,11 @@ def test_each_pipe_has_one_broker_that_can_run_it():
         a=body("a", 1, 1, pipes=True),
         b=body("b", 2, 2, pipes=True),
         killed=body("killed", 2, 1, pipes=True),
-        older_version=body("older_version", 3, 1),
+        without_pipes=body("without_pipes", 3, 1, pipes=False),
     )
     shares = []
     for name in ("a", "b"):
-        cluster = Cluster(members, None)
+        cluster = Cluster(members, None, 3)
         cluster.own_id = name
         cluster._refresh()
         shares.append([n for n in range(100) if cluster.pipe_share().includes(f"topic {n}")])

@@ -179,16 +179,6 @@ def test_claim_of_many_partitions_takes_two_statements(shared):
         assert costs.round_trips == 2
 
 
-def test_lock_of_earlier_versions_is_held_until_the_last_claim_ends(shared):
-    one, two, old = (shared.open().context.coordinator for _ in range(3))
-    with one.claim("table", ["a"]):
-        with two.maintenance_lock() as held:
-            assert held
-        assert old.heartbeats.lock("maintenance") is None
-    with contextlib.closing(old.heartbeats.lock("maintenance")), one.claim("table", ["a"]) as held:
-        assert held == set()
-
-
 STOPS_BEFORE_ITS_SWAP = """
 import sys, jjq
 from jjq.catalog.history import HistoryCatalog

@@ -275,12 +275,3 @@ def test_moving_the_bucket_needs_the_packs(store, objects, tmp_path):
     shutil.rmtree(tmp_path / "data")
     assert sorted(values(topic)) == sorted(KEYS)
     assert_intact(store)
-
-
-def test_format_1_gets_no_packs_even_from_a_handle_that_saw_format_2(local, store, objects):
-    topic = store.create_topic("t", partitions=4)
-    store.commit(stage(store, topic))
-    local.sql("UPDATE store SET format = 1")  # as after a restore
-    store.commit(stage(store, topic))
-    assert Counter(each.suffix for each in objects()) == {".pack": 1, ".arrow": 4}
-    assert sorted(values(topic)) == sorted(KEYS * 2)

@@ -46,13 +46,12 @@ def test_maintenance_removes_the_files_of_a_killed_process(shared_database, tmp_
 
 
 def test_directories_in_use_are_kept(temporary):
-    older_version = scratch.path_of("a" * 32)
-    older_version.mkdir()
-    (older_version / f"{'a' * 32}.arrow").touch()
+    not_yet_locked = scratch.path_of("a" * 32)
+    not_yet_locked.mkdir()
     with scratch.ScratchDirectory() as path:
         (path / "rows").touch()
         assert scratch.remove_abandoned() == 0
-        for each in (path, older_version):
+        for each in (path, not_yet_locked):
             os.utime(each, (0, 0))
         assert scratch.remove_abandoned() == 1
         assert list(temporary.iterdir()) == [path]

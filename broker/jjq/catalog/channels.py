@@ -56,7 +56,6 @@ class RevivalState:
 
     topic_id: str | None
     next_offset: int
-    is_guarded: bool  # see REVIVAL_GUARD
     chosen_topic_id: str | None
     chosen_digests: Mapping[int, str]
 
@@ -421,14 +420,12 @@ class ChannelState:
         return RevivalState(
             topic_id=topic_id,
             next_offset=stored_offset & ~REVIVAL_GUARD,
-            is_guarded=bool(stored_offset & REVIVAL_GUARD),
             chosen_topic_id=document.get("topic_id"),
             chosen_digests=dict(document.get("digests", ())),
         )
 
     def _save_revivals(self, tx: Statements, revivals: RevivalState) -> None:
-        stored_offset = revivals.next_offset | (REVIVAL_GUARD if revivals.is_guarded else 0)
-        tx.run("set_channel_dead", channel_id=self.id, dead_topic_id=revivals.topic_id, dead_next=stored_offset)
+        tx.run("set_channel_dead", channel_id=self.id, dead_topic_id=revivals.topic_id, dead_next=revivals.next_offset)
         if revivals.chosen_digests:
             document = {"topic_id": revivals.chosen_topic_id, "digests": sorted(revivals.chosen_digests.items())}
             tx.run("set_meta", key=Meta.REVIVALS.key(self.id), value=json.dumps(document))

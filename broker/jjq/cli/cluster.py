@@ -67,16 +67,15 @@ def migrate(cli: Invocation, directory: str, url: str, data: str | None) -> None
 @click.command(cls=Command, local_only=True, examples=["jjq upgrade --store postgresql://db/events --yes"])
 @arguments.yes_option
 def upgrade(cli: Invocation, yes: bool) -> None:
-    """Raise a shared store to the latest format.
+    """Raise a store to the latest format now.
 
-    In format 2, the small files of a write share one object. The store may stay in use. First follow
-    docs/upgrading.md for the programs that open it.
+    Its first write or `jjq maintain` does the same. Earlier releases then refuse the store; see docs/upgrading.md.
     """
     from jjq import migration
 
-    if isinstance(url := cli.store_path(), str):
-        confirm(yes, "jjq 0.3.0 and earlier will no longer open this store, and this cannot be undone.")
-    old_format, new_format = migration.upgrade(url)
+    location = cli.store_path()
+    confirm(yes, "jjq 0.17.0 and earlier will no longer open this store, and this cannot be undone.")
+    old_format, new_format = migration.upgrade(location)
     text = (
         f"the store already has format {new_format}"
         if old_format == new_format

@@ -40,31 +40,40 @@ class DirectoryAppender:
         self._boot_id = boot_id
         self._lifecycle = lifecycle
         self._guard = WriteGuard(root, catalog)
-        self.partitions = OnFirstUse(self._open_log)
+        self._open_logs: dict[tuple[str, int], PartitionLog] = {}
+        self.partitions = OnFirstUse(self._find_log)  # the open logs that need no further check before a write
         self.observers: dict[str, AppendObserver] = {}  # by active file
         self._wide_appends: dict[str, WideAppends] = {}  # by topic
         self._logs_to_close: list[PartitionLog] = []
         self._mutex = threading.RLock()
         self._syncer: Syncer | None = None
 
-    def _open_log(self, key: tuple[str, int]) -> PartitionLog:
-        directory = layout.partition_key(*key)
+    def _find_log(self, key: tuple[str, int]) -> PartitionLog:
         with self._mutex:
             self._lifecycle.check_open(write=True)
-            log = PartitionLog(
-                self._root / directory,
-                *key,
-                self._catalog,
-                self._metadata.of(key[0]),
-                self._boot_id,
-                lambda name: f"{directory}/{name}",
-                GRACE_US,
-                lambda: self._guard.check(*key),
-                self._schedule_sync,
-                self._space.disk_of(self._root / directory),
-            )
-            log.observers = self.observers
-            return self.partitions.setdefault(key, log)
+            log = self._open_logs.get(key)
+            if log is None:
+                log = self._open_logs.setdefault(key, self._open_log(key))
+            if self._lifecycle.pending_upgrade is None:  # otherwise a read needs it, and a push must come here again
+                self.partitions[key] = log
+            return log
+
+    def _open_log(self, key: tuple[str, int]) -> PartitionLog:
+        directory = layout.partition_key(*key)
+        log = PartitionLog(
+            self._root / directory,
+            *key,
+            self._catalog,
+            self._metadata.of(key[0]),
+            self._boot_id,
+            lambda name: f"{directory}/{name}",
+            GRACE_US,
+            lambda: self._guard.check(*key),
+            self._schedule_sync,
+            self._space.disk_of(self._root / directory),
+        )
+        log.observers = self.observers
+        return log
 
     def append(self, topic_id: str, requests: Sequence[tuple[int, Append]], partition_count: int) -> None:
         """Appends (partition, request) pairs to a topic, and sets each request's offset or error.
@@ -148,8 +157,9 @@ class DirectoryAppender:
     def forget(self, topic_ids: Collection[str]) -> None:
         for topic_id in topic_ids:
             self._wide_appends.pop(topic_id, None)
-        for key in self.partitions.copy():
-            if key[0] in topic_ids and (log := self.partitions.pop(key, None)) is not None:
+        for key in self._open_logs.copy():
+            if key[0] in topic_ids and (log := self._open_logs.pop(key, None)) is not None:
+                self.partitions.pop(key, None)
                 log.close()
 
     def _schedule_sync(self, log: PartitionLog, within_s: float) -> None:
@@ -166,7 +176,8 @@ class DirectoryAppender:
     def begin_close(self) -> None:
         """Makes later lookups raise StoreClosed. The store is already marked as closed."""
         with self._mutex:
-            self._logs_to_close += self.partitions.values()
+            self._logs_to_close += self._open_logs.values()
+            self._open_logs.clear()
             self.partitions.clear()
 
     def close(self) -> None:
@@ -181,5 +192,5 @@ class DirectoryAppender:
         self._mutex = threading.RLock()
         self._wide_appends = {}
         self._syncer = None  # its thread stayed with the parent
-        for log in self.partitions.values():
+        for log in self._open_logs.values():
             log.after_fork()

@@ -26,8 +26,7 @@ from jjq.storage.bucket import cold
 from jjq.system import files, posix
 from jjq.system.platform import file_system, processes_using
 
-FORMAT = 1
-COLD_FORMAT = 2  # once a cold store is set, because older versions would treat evicted files as lost
+FORMAT = 3  # stores with format 1 or 2 open too, and their first write raises it; see `upgrading`
 MIGRATED_FORMAT = 1_000_000  # after `jjq migrate`, so that every version of jjq refuses the directory
 _UPGRADE_S = 5.0  # how long an upgrade waits for other processes to close the store
 _UNFINISHED_BACKUP = "is an unfinished backup or restore; let its `jjq backup` or `jjq restore` finish, or run it again"
@@ -124,9 +123,9 @@ def _create(path: Path) -> None:
         files.sync_dir(directory.parent)
 
 
-def describe_users(path: Path) -> str:
-    """Describes the processes that have a store open."""
-    processes = processes_using(path / layout.STORE_LOCK)
+def describe_users(lock_path: Path) -> str:
+    """Describes the processes that have one of a store's locks open."""
+    processes = processes_using(lock_path)
     descriptions = [f"{name} ({'this process' if pid == os.getpid() else pid})" for pid, name in processes.items()]
     return ", ".join(descriptions) or "other processes (or in this one)"
 
@@ -148,8 +147,8 @@ def upgrade(path: Path, driver: SqliteDriver, lock_fd: int, is_exclusive: bool) 
             break
         if time.monotonic() > deadline:
             raise StoreError(
-                f"{path} must be upgraded for this version of jjq, but is open in {describe_users(path)}; "
-                f"close it there, then open it again"
+                f"{path} must be upgraded for this version of jjq, but is open in "
+                f"{describe_users(path / layout.STORE_LOCK)}; close it there, then open it again"
             )
         time.sleep(_UPGRADE_S / 100)
     driver.migrate()
@@ -204,10 +203,10 @@ def _initialise(path: Path) -> None:
 
 
 def record_cold_store(path: Path, catalog: Catalog) -> None:
-    """Raises the format number and copies the cold store's settings, if any, to `jjq.json` for repair."""
+    """Copies the cold store's settings, if any, to `jjq.json` for repair."""
     if (settings := catalog.meta(cold.SETTINGS)) is not None:
         identity = {key: value for key, value in read_identity(path).items() if key != "crc32c"}
-        updated_identity = identity | {"format": COLD_FORMAT, cold.SETTINGS: json.loads(settings)}
+        updated_identity = identity | {cold.SETTINGS: json.loads(settings)}
         if grace_us := catalog.meta(cold.GRACE):
             updated_identity[cold.GRACE] = int(grace_us)
         if updated_identity != identity:
@@ -216,7 +215,7 @@ def record_cold_store(path: Path, catalog: Catalog) -> None:
 
 @contextlib.contextmanager
 def settings_lock(path: Path) -> Iterator[None]:
-    """Serialises changes to the cold store's settings, without delaying pushes or waiting for maintenance."""
+    """Serialises changes to `jjq.json` and the cold store's settings, without waiting for maintenance."""
     with files.translate_errors("lock", path):
         fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
@@ -243,12 +242,17 @@ def new_identity() -> dict[str, Any]:
     return {"format": FORMAT, "id": uuid.uuid4().hex, "created_at": now_us()}
 
 
+def with_current_format(identity: dict[str, Any]) -> dict[str, Any]:
+    """Returns the result of `read_identity` with this release's format, and without its outdated checksum."""
+    return {key: value for key, value in identity.items() if key != "crc32c"} | {"format": FORMAT}
+
+
 def check_format(path: Path, version: int) -> None:
     if version == MIGRATED_FORMAT:
         target = (layout.read_json(path / layout.IDENTITY) or {}).get("migrated_to")
         raise StoreFormat(f"{path} was migrated to {target}; open that URL instead")
-    if version > COLD_FORMAT:
-        raise StoreFormat(f"{path} has store format {version}, but this jjq supports up to {COLD_FORMAT}; upgrade jjq")
+    if version > FORMAT:
+        raise StoreFormat(f"{path} has store format {version}, but this jjq supports up to {FORMAT}; upgrade jjq")
 
 
 def read_identity(path: Path) -> dict[str, Any]:

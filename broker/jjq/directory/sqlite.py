@@ -171,6 +171,7 @@ class SqliteDriver:
         self._copy: tempfile.TemporaryDirectory[str] | None = None
         self._closed = False
         self.make_room: Callable[[], bool] = lambda: False  # see `Reserve.make_room`
+        self.before_write: Callable[[], None] = lambda: None  # see `Lifecycle.raise_format`
         self._log_pages = _LOG_PAGES
         _drivers.add(self)
 
@@ -222,7 +223,7 @@ class SqliteDriver:
         A `durable` transaction is on disk when it returns. Otherwise a power failure may undo it, together with all
         later non-durable transactions.
         """
-        self._check_writable()
+        self._prepare_write()
         with self._mutex, self._translate_errors():
             connection = self._idle_connection()
             tx = SqliteTransaction(self, connection)
@@ -245,7 +246,7 @@ class SqliteDriver:
 
     def run(self, name: str, /, *, durable: bool, **values: Any) -> int:
         """Runs one statement as a transaction, which is cheaper than `write`. Returns the number of rows changed."""
-        self._check_writable()
+        self._prepare_write()
         with self._mutex, self._translate_errors():
             connection = self._idle_connection()
             # Avoid a context manager here, because after an interrupt the traceback could keep its lock held.
@@ -255,10 +256,11 @@ class SqliteDriver:
             finally:
                 files.set_lock(self._lock_fd, files.UNLOCK)
 
-    def _check_writable(self) -> None:
+    def _prepare_write(self) -> None:
         before_blocking()
         if self.read_only:
             raise StoreReadOnly(f"the store at {self.path.parent} is read-only; nothing was changed")
+        self.before_write()
 
     def _lock_for_write(self, connection: sqlite3.Connection, durable: bool) -> None:
         """Takes the writer lock. The caller releases it, even if this call is interrupted."""

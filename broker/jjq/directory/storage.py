@@ -11,7 +11,7 @@ from typing import IO, Self
 
 from jjq.base.clock import now_us
 from jjq.catalog.base import Catalog
-from jjq.directory import layout, provenance, root
+from jjq.directory import layout, provenance, root, upgrading
 from jjq.directory.appender import DirectoryAppender
 from jjq.directory.coordinator import LocalCoordinator
 from jjq.directory.copier import DirectoryCopier
@@ -32,7 +32,7 @@ from jjq.model import Segment, TopicRow
 from jjq.reports import VerifyReport
 from jjq.storage.bucket import object_url
 from jjq.storage.bucket.cold import ColdStore
-from jjq.storage.lifecycle import Lifecycle
+from jjq.storage.lifecycle import Lifecycle, keeping_format
 from jjq.storage.space import StoreUsage, bucket_usage
 from jjq.storage.tailing.tail_caches import TailCaches
 from jjq.storage.topic_cache import TopicCache
@@ -86,26 +86,31 @@ class DirectoryStorage:
         `lock_fd` is a descriptor on which the caller already holds the store lock exclusively, if it does.
         """
         self._lock_fd = -1 if lock_fd is None else lock_fd
+        self._lock_path = self.path / layout.STORE_LOCK
         driver: SqliteDriver | None = None
         try:
             with files.translate_errors("open", self.path):
                 read_only = root.prepare(self.path, create, read_only)
                 self.lifecycle = Lifecycle(str(self.path), read_only)
                 if lock_fd is None:
-                    self._lock_fd = self._open_lock()
-            if lock_fd is None and self._lock_fd >= 0:
-                root.take_shared_lock(self.path, self._lock_fd)
+                    self._lock_path, self._lock_fd = upgrading.take_user_lock(self.path, read_only)
             self.boot_id = boot_id()
             driver = SqliteDriver(self.path / layout.CATALOG, self.path / layout.CATALOG_LOCK, read_only=read_only)
             if not read_only:
                 self._reserve.make_room()  # the first connection creates files
                 driver.make_room = self._reserve.make_room
             self.catalog = Catalog(driver)
-            self.id = str(root.read_identity(self.path)["id"])
+            identity = root.read_identity(self.path)
+            self.id = str(identity["id"])
             with files.translate_errors("open", self.path):
                 root.refuse_lost_catalog(self.path)
             if not read_only:
                 root.upgrade(self.path, driver, self._lock_fd, is_exclusive=lock_fd is not None)
+            if identity["format"] != root.FORMAT:
+                self.lifecycle.pending_upgrade = upgrading.DirectoryUpgrade(
+                    self.path, self._prepare_upgrade, is_exclusive=lock_fd is not None
+                )
+                driver.before_write = self.lifecycle.raise_format
         except BaseException:
             if driver is not None:
                 driver.close()
@@ -113,13 +118,9 @@ class DirectoryStorage:
                 files.close(self._lock_fd)
             raise
 
-    def _open_lock(self) -> int:
-        try:
-            return files.open_lock(self.path / layout.STORE_LOCK, self.lifecycle.read_only)
-        except FileNotFoundError:
-            if self.lifecycle.read_only:  # a copy, or a store after a power cut, may have no lock file
-                return -1
-            raise
+    def _prepare_upgrade(self) -> None:
+        self.catalog.check_not_replaced()
+        self._reserve.make_room()
 
     def __enter__(self) -> Self:
         return self
@@ -151,9 +152,7 @@ class DirectoryStorage:
             with contextlib.suppress(OSError, JjqError):
                 if not self.lifecycle.read_only:
                     self.catalog.check_not_replaced()  # before creating the lock file
-                self._lock_fd = self._open_lock()
-                if self._lock_fd >= 0:
-                    files.lock(self._lock_fd, shared=True, wait=False)
+                self._lock_fd = upgrading.lock_shared(self._lock_path, self.lifecycle.read_only)
 
     def now_us(self) -> int:
         return now_us()
@@ -162,12 +161,17 @@ class DirectoryStorage:
         return self.path / layout.TOPICS / topic_id / str(partition)
 
     def source(self, topic_id: str, name: str) -> DirectorySource:
-        recover = None if self.lifecycle.read_only else lambda partition: self.logs[topic_id, partition].recover()
+        recover = None if self.lifecycle.read_only else functools.partial(self._recover, topic_id)
         directory = self.path / layout.topic_key(topic_id)
         metadata = self.metadata.of(topic_id)
         return DirectorySource(
             directory, topic_id, name, self.catalog, metadata, self.boot_id, recover, self.cold.objects
         )
+
+    def _recover(self, topic_id: str, partition: int) -> None:
+        """Recovers a partition's active file for a reader."""
+        with keeping_format():
+            self.logs[topic_id, partition].recover()
 
     def _watch(self, tail_caches: TailCaches) -> DirectoryWatch:
         components = self.catalog, self.metadata, self.source, self.boot_id, self.appender.observers

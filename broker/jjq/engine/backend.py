@@ -67,6 +67,7 @@ from jjq.model import (
 from jjq.reports import BrokerInfo, MaintenanceReport, Progress, VerifyReport
 from jjq.storage.context import Context
 from jjq.storage.coordinator import Registration
+from jjq.storage.lifecycle import keeping_format
 from jjq.storage.objects import ObjectUpload
 from jjq.storage.stage_writer import check_description
 
@@ -394,7 +395,8 @@ class Engine(Backend):
         """The engine always reads objects directly."""
 
     def begin_maintenance(self) -> None:
-        self.context.check_open(write=True)
+        with keeping_format():  # background maintenance waits until a write has raised the format
+            self.context.check_open(write=True)
         self.context.start_scheduler(MaintenanceScheduler.try_start)
 
     def verify(self, progress: Progress | None, sample: float | None) -> VerifyReport:

@@ -16,6 +16,7 @@ from jjq.history.versions import FeedPage, FeedVersion
 from jjq.model import TopicRow
 from jjq.scans.history import visible_from
 from jjq.storage.context import Context
+from jjq.storage.lifecycle import keeping_format
 
 _EARLY_US = 10_000_000  # a write can take its time this long before the previous version is recorded
 _TIMES_AT_ONCE = 1000
@@ -175,7 +176,8 @@ class FeedCommits:
     def _set_current_until(self, number: int, ts: int) -> bool:
         values = {"origin": self._topic.table_id, "number": number, "ts": ts}
         try:
-            self._context.catalog.retry(lambda: self._driver.run("set_current_until", durable=True, **values))
+            with keeping_format():
+                self._context.catalog.retry(lambda: self._driver.run("set_current_until", durable=True, **values))
         except (StoreReadOnly, StoreError):
             return False
         return True

@@ -25,6 +25,7 @@ from jjq.scans.past import find_gap
 from jjq.scans.source import TableSource
 from jjq.start import At
 from jjq.storage.context import Context
+from jjq.storage.lifecycle import keeping_format
 
 
 def state_before(context: Context, topic: TopicState, ts_us: int) -> PastState:
@@ -124,8 +125,9 @@ def record_current_version(
     try:
         # A concurrent caller may record an older state first. One retry is enough: a caller that wins again has read
         # the table after this call began.
-        if not _try_record_version(context, topic, for_feed, end_offsets or {}):
-            _try_record_version(context, topic, for_feed, end_offsets or {})
+        with keeping_format():
+            if not _try_record_version(context, topic, for_feed, end_offsets or {}):
+                _try_record_version(context, topic, for_feed, end_offsets or {})
     except (StoreReadOnly, StoreError, TopicDeleted, DamagedSegment):
         return False
     return True

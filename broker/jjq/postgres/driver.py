@@ -16,6 +16,7 @@ import time
 import uuid
 import zlib
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -29,14 +30,15 @@ from jjq.postgres import replication, sql
 from jjq.postgres.connection import Connection
 from jjq.postgres.database import NEW_SERVER, Database, Result
 from jjq.postgres.lock_queue import queue_for
+from jjq.storage.lifecycle import keeping_format
 
 Row = tuple[Any, ...]
 MIN_SERVER = 13
 BULK_REPLY_S = 600.0  # statements on a whole catalog are slow
 _RESTARTS = 5
 _STATEMENTS_AT_ONCE = 1000
-# Commit these separately, so that a rollback cannot orphan uploads.
-_SEPARATELY_COMMITTED = {"begin_uploads", "begin_packed_uploads"}
+# Commit this separately, so that a rollback cannot orphan uploads.
+_SEPARATELY_COMMITTED = {"begin_uploads"}
 _BINARY_QUERIES = frozenset({"batches_in", "batches_in_ranges", "batches_reaching"})  # as text, bytes double in size
 _LOCK_REPLIES = 4  # how long a write waits for the writer lock, in units of `Database.reply_s`
 _BEGIN = "BEGIN ISOLATION LEVEL READ COMMITTED"
@@ -140,6 +142,13 @@ class _EnclosingTransaction(threading.local):
     transaction: PostgresTransaction | None = None
 
 
+@dataclass(slots=True)
+class SeenFormat:
+    """The store's format, as this process last saw it."""
+
+    number: int = sql.FORMAT
+
+
 class PostgresDriver:
     """Implements `Driver`. All commits are durable, because clients outlive a crash of the server."""
 
@@ -149,6 +158,8 @@ class PostgresDriver:
         self.schema = database.url.schema
         self._location = database.url.location
         self.store_id = ""
+        self.seen_format = SeenFormat()  # shared with scoped drivers
+        self.before_write: Callable[[], None] = lambda: None  # see `Lifecycle.raise_format`
         self._scope = 0
         self._is_channel = False
         self._enclosing = _EnclosingTransaction()
@@ -189,6 +200,7 @@ class PostgresDriver:
                 f"{self._location} has format {row[1]}, but this jjq supports up to {sql.FORMAT}; upgrade jjq"
             )
         self.store_id = row[0]
+        self.seen_format.number = row[1]
         self._missing_additions -= set(row[2])
         return True
 
@@ -224,7 +236,8 @@ class PostgresDriver:
 
         if self._missing_additions:
             try:
-                self.retry(transaction)
+                with keeping_format():
+                    self.retry(transaction)
             except StoreError as error:
                 if error.details.get("errno") != errno.EACCES:
                     raise
@@ -296,7 +309,7 @@ class PostgresDriver:
         The function must take its own locks and be safe to repeat. The result's `attempts` is above 1 if the statement
         was repeated, in which case an earlier attempt may have taken effect.
         """
-        self._check_writable()
+        self._prepare_write()
         checks = f"check_store('{self.store_id}', {sql.FORMAT}), {replication.SHOW_WARNINGS} || {_USE_INDEXES}"
         text = sql.qualify(self.schema, f"SELECT {checks}, ") + sql.query(self.schema, name)
         text += f', "{self.schema}".ensure_written()'
@@ -311,9 +324,10 @@ class PostgresDriver:
 
         return self.database.call(work, writes=True)
 
-    def _check_writable(self) -> None:
+    def _prepare_write(self) -> None:
         if self.read_only:
             raise StoreReadOnly(f"the store at {self._location} is read-only; nothing was changed")
+        self.before_write()
 
     def _execute_checked(
         self, connection: Connection, text: str, values: dict[str, Any] | None = None
@@ -338,9 +352,11 @@ class PostgresDriver:
         if not self._lacks_table_of("failovers"):
             periods = sql.query(self.schema, "failovers")
             statements.append(sql.query(self.schema, "set_meta").replace("%(value)s", f"({periods})"))
+        if self.seen_format.number == sql.FORMAT:  # the new server may be from before the upgrade
+            statements.append(sql.query(self.schema, "raise_store_format"))
         statements += [f'SELECT "{self.schema}".start_lineages()', "COMMIT"]
         binder = psycopg.ClientCursor(connection)
-        connection.execute(binder.mogrify(";".join(statements), {"key": Meta.FAILOVERS.key()}))
+        connection.execute(binder.mogrify(";".join(statements), {"key": Meta.FAILOVERS.key(), "format": sql.FORMAT}))
 
     def failovers(self) -> list[Failover]:
         """Returns the recorded failovers, and one that no write has noticed yet."""
@@ -379,7 +395,7 @@ class PostgresDriver:
         The transaction inserts a receipt row. If the reply to COMMIT is lost, that row shows whether it committed.
         `durable` is ignored, because every commit is durable.
         """
-        self._check_writable()
+        self._prepare_write()
         if (tx := self._enclosing.transaction) is not None:
             yield tx
             return

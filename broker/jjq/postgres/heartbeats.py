@@ -32,12 +32,6 @@ class _HeartbeatRow(NamedTuple):
     body: str
 
 
-# Up to version 0.6.0, one lock covers all maintenance. Claims in these scopes hold that lock jointly, which keeps those
-# versions out. Compaction can run beside them, because its swap checks its inputs.
-_JOINT_SCOPES = ["maintenance table", "maintenance cleanup"]
-_JOINT_LOCK = _HeartbeatRow("maintenance", "", "joint", "null")
-
-
 class Heartbeat:
     """A lock or membership. It ends when it is closed or garbage collected. Implements `Lock` and `Membership`."""
 
@@ -88,10 +82,7 @@ class Heartbeats:
 
     @contextlib.contextmanager
     def claim(self, scope: str, members: Collection[str]) -> Iterator[set[str]]:
-        """Locks those members of a scope that are free, in one statement, and yields them.
-
-        Some maintenance scopes also need the joint lock. While an older release holds that lock, no member is yielded.
-        """
+        """Locks those members of a scope that are free, in one statement, and yields them."""
         rows: list[_HeartbeatRow] = []
         try:
             with self._mutex:
@@ -103,8 +94,7 @@ class Heartbeats:
                 holders = self._write(requested_rows) if requested_rows else set()
                 rows = [row for row in requested_rows if row.holder in holders]
                 self._keep_alive_locked(rows)
-            is_refused = scope in _JOINT_SCOPES and _JOINT_LOCK.holder not in holders
-            yield set() if is_refused else {row.member for row in rows}
+            yield {row.member for row in rows}
         finally:
             with self._mutex, contextlib.suppress(JjqError):  # after a failure, the rows expire instead
                 for row in rows:
@@ -153,13 +143,11 @@ class Heartbeats:
         if self._ended_holders:
             with self._mutex:
                 if holders := list(self._ended_holders):
-                    self._driver.urgent_rows("drop_heartbeats", holders=holders, joint_scopes=_JOINT_SCOPES)
+                    self._driver.urgent_rows("drop_heartbeats", holders=holders)
                     self._ended_holders.difference_update(holders)
 
     def _write(self, rows: Sequence[_HeartbeatRow]) -> set[str]:
         """Adds or renews the rows that no other process has, and returns their holders."""
-        if any(row.scope in _JOINT_SCOPES for row in rows):
-            rows = [*rows, _JOINT_LOCK]
         columns = dict(zip(("scopes", "members", "holders", "bodies"), map(list, zip(*rows, strict=True)), strict=True))
         written_rows = self._driver.urgent_rows("beat", lifetime=int(LIFETIME_S * 1_000_000), **columns)
         return {holder for (holder,) in written_rows}

@@ -15,6 +15,7 @@ from jjq.postgres.database import Database
 from jjq.postgres.driver import BULK_REPLY_S, PostgresDriver, PostgresTransaction
 from jjq.postgres.ownership import CloneDetector
 from jjq.postgres.storage import IMPORTING
+from jjq.postgres.upgrading import SharedUpgrade
 from jjq.postgres.url import DatabaseUrl
 from jjq.storage.bucket.cold import ColdStore
 
@@ -57,8 +58,13 @@ class StoreImport:
                 self._catalog.set_meta(IMPORTING, source_id)
             if self._catalog.meta(IMPORTING) != source_id:
                 raise self._occupied_error()
+        self._raise_format()
         cold.configure(data)
         self.objects = cold.objects()
+
+    def _raise_format(self) -> None:
+        if self._driver.seen_format.number != sql.FORMAT:  # an earlier release began the import
+            SharedUpgrade(self._driver).run()
 
     def _occupied_error(self) -> InvalidArgument:
         return InvalidArgument(f"{self.location} already has a store; use another database, or add ?schema=NAME")
@@ -123,5 +129,6 @@ class StoreImport:
 
     def publish(self) -> int:
         """Lets others open the store. Returns its number of topics."""
+        self._raise_format()
         self._catalog.set_meta(IMPORTING, "")
         return len(self._catalog.topic_names())

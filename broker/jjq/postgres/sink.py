@@ -76,7 +76,7 @@ class Bucket:
         self.upload(_keys_by_id(staged), lambda: upload_owners.record_owner(self._driver, staged, owner))
 
     def upload_packed(self, staged: Sequence[StagedFile], owner: FileOwner) -> dict[str, StagedFile]:
-        """Uploads staged files, and joins small ones into shared objects (packs) if the store's format allows.
+        """Uploads staged files, and joins small ones into shared objects (packs).
 
         A packed file gets a new ID. Returns the packed files, keyed by their former IDs.
         """
@@ -84,13 +84,13 @@ class Bucket:
         members = {
             file.uuid: member for group in groups for file, member in zip(group, packs.as_members(group), strict=True)
         }
+        if not members:
+            self.upload_staged(staged, owner)
+            return {}
         stored_files = [members.get(file.uuid, file) for file in staged]
         keys = _keys_by_id(stored_files)
         sizes = [file.length for file in stored_files]
-        rows = {"keys": list(keys.values()), "subjects": list(keys), "sizes": sizes}
-        if not members or not self._driver.rows("begin_packed_uploads", **rows)[0][0]:
-            self.upload_staged(staged, owner)
-            return {}
+        self._driver.rows("begin_uploads", keys=list(keys.values()), subjects=list(keys), sizes=sizes)
         try:
             upload_owners.record_owner(self._driver, stored_files, owner)
             sources = {keys[file.uuid]: self.scratch(file.uuid) for file in staged if file.uuid not in members}

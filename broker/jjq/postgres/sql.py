@@ -8,8 +8,8 @@ from importlib import resources
 
 from jjq.catalog.statements import QUERIES, additions, load_queries, load_scripts, migrations
 
-FORMAT = 2  # of a new store. It has the tables of format 1, and allows packs.
-# What later versions add to format 1, by name. Older versions keep working beside these, and none changes once released.
+FORMAT = 3  # stores with format 1 or 2 open too, and their first write raises it; see `upgrading`
+# What later releases add to the tables of format 1, by name. They need no new format, and none changes once released.
 ADDITIONS = {f"catalog/{name}": text for name, text in additions().items()}
 ADDITIONS |= {f"postgres/{name}": text for name, text in load_scripts("jjq.postgres", "additions").items()}
 if migrations()[-1][0] != 5:

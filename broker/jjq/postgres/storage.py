@@ -15,6 +15,7 @@ from jjq.catalog.meta_keys import Meta
 from jjq.errors import Hint, InvalidArgument, StoreError, StoreNotFound, StoreReadOnly
 from jjq.history.failovers import Failover
 from jjq.model import Segment, TopicRow
+from jjq.postgres import sql
 from jjq.postgres.appender import PostgresAppender
 from jjq.postgres.bulk_reads import PostgresBulkReads
 from jjq.postgres.commits import Commits
@@ -32,6 +33,7 @@ from jjq.postgres.source import PostgresSource
 from jjq.postgres.statistics import figures
 from jjq.postgres.tails import Tails
 from jjq.postgres.topics import BOOT_ID, PostgresTopics
+from jjq.postgres.upgrading import SharedUpgrade
 from jjq.postgres.url import DatabaseUrl
 from jjq.postgres.watch import PostgresWatch
 from jjq.reports import VerifyReport
@@ -81,7 +83,7 @@ class PostgresStorage:
         )
         definitions = DefinitionCache(driver, catalog, self._tails)
         commits = Commits(driver, catalog, metadata, definitions, self._backlog, notify)
-        self.cluster = Cluster(self.coordinator.heartbeats, commits)
+        self.cluster = Cluster(self.coordinator.heartbeats, commits, sql.FORMAT)
         self.bucket = Bucket(driver, self.cold)
         self.sink = PostgresSink(self.bucket, commits)
         self.copier = PostgresCopier(driver, self.bucket)
@@ -113,6 +115,9 @@ class PostgresStorage:
                 raise missing_error
             self.driver.create(uuid.uuid4().hex)
         self.id = self.identity = self.driver.store_id
+        if self.driver.seen_format.number != sql.FORMAT:
+            self.lifecycle.pending_upgrade = SharedUpgrade(self.driver)
+            self.driver.before_write = self.lifecycle.raise_format
         self.coordinator = PostgresCoordinator(self.driver)
         self.catalog = Catalog(self.driver, self.coordinator.has_lost_lock)
         if self.catalog.meta(IMPORTING):

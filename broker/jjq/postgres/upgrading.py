@@ -1,29 +1,47 @@
-"""Raises a shared store's format to the latest, after which older versions refuse the store."""
+"""Raises a shared store's format.
+
+Every release checks the format when it opens the store, and again in each write. An earlier one that is still running
+is therefore fenced. Its brokers would then fail all their clients, so the upgrade is refused while one is alive.
+"""
 
 from __future__ import annotations
 
-import contextlib
+import json
 
-from jjq.errors import InvalidArgument
+from jjq.errors import StoreFormat
 from jjq.postgres import sql
-from jjq.postgres.storage import PostgresStorage
+from jjq.postgres.driver import PostgresDriver
+from jjq.postgres.heartbeats import LIFETIME_S
+from jjq.storage.cluster import BROKERS, describe_earlier_brokers
 
 
-def upgrade(url: str) -> tuple[int, int]:
-    """Upgrades a store to the latest format, and returns its old and new format numbers.
+class SharedUpgrade:
+    """Implements `FormatUpgrade`."""
 
-    Raises InvalidArgument while a broker of an older release is running.
-    """
-    with contextlib.closing(PostgresStorage(url, None, create=False, read_only=False)) as storage:
-        ((old_format,),) = storage.driver.rows("store_format")
-        if old_format < sql.FORMAT:
-            if old_brokers := storage.cluster.brokers_lacking("packs"):
-                names = ", ".join(
-                    f"{next(iter(broker.urls.values()), broker.id)} ({broker.version})" for broker in old_brokers
+    def __init__(self, driver: PostgresDriver) -> None:
+        self._driver = driver
+
+    def stored_format(self) -> int:
+        return int(self._driver.rows("store_format")[0][0])
+
+    def is_done(self) -> bool:
+        self._driver.seen_format.number = self.stored_format()
+        return self._driver.seen_format.number >= sql.FORMAT
+
+    def run(self) -> None:
+        self._driver.upgrade()
+        self._driver.retry(self._raise_format)
+        self._driver.seen_format.number = sql.FORMAT
+
+    def _raise_format(self) -> None:
+        with self._driver.write() as tx:
+            if tx.rows("store_format")[0][0] == sql.FORMAT:
+                return
+            bodies = [json.loads(body) for _, body in tx.rows("live_members", scope=BROKERS)]
+            if names := describe_earlier_brokers(bodies, sql.FORMAT):
+                raise StoreFormat(
+                    f"the store at {self._driver.database.url.location} has brokers of an earlier release, so this one "
+                    f"cannot raise it to format {sql.FORMAT} and write to it; stop or upgrade {names}. A killed broker "
+                    f"counts for {LIFETIME_S:.0f} s"
                 )
-                raise InvalidArgument(
-                    f"these brokers cannot use format {sql.FORMAT}: {names}; upgrade or stop them first"
-                )
-            storage.driver.upgrade()
-            storage.driver.run("raise_store_format", durable=True, format=sql.FORMAT)
-        return old_format, sql.FORMAT
+            tx.run("raise_store_format", format=sql.FORMAT)

@@ -18,8 +18,7 @@ from jjq.errors import JjqError
 from jjq.model import StagedFile
 from jjq.reports import BrokerInfo
 
-_SCOPE = "brokers"
-_ABILITIES = {"pipes": True, "packs": True, "transactions": True}
+BROKERS = "brokers"  # their scope in the registry
 _REFRESH_S = 1.0
 _RETIRED_S = 30.0  # by then, a session has expired anyway
 _STALE_S = 10.0  # a broker that has not reached the database for this long sends its clients away
@@ -53,6 +52,12 @@ def _newest_by_address(brokers: Iterable[BrokerInfo]) -> list[BrokerInfo]:
     return [newest_brokers[address] for address in sorted(newest_brokers)]
 
 
+def describe_earlier_brokers(bodies: Iterable[dict[str, Any]], store_format: int) -> str:
+    """Names the brokers among some registry entries that cannot use a format. Returns "" if there are none."""
+    brokers = _newest_by_address(_broker_info(body) for body in bodies if body.get("format", 0) < store_format)
+    return ", ".join(f"{next(iter(broker.urls.values()), broker.id)} ({broker.version})" for broker in brokers)
+
+
 class RegistryEntry(Protocol):
     def update(self, body: object) -> None: ...
     def close(self) -> None: ...
@@ -71,16 +76,16 @@ class Receipts(Protocol):
 
 
 class Cluster:
-    """One process's view of the brokers. Thread-safe."""
+    """One process's view of the brokers. Thread-safe. `store_format` is the latest format that it can use."""
 
-    def __init__(self, registry: ProcessRegistry, receipts: Receipts) -> None:
+    def __init__(self, registry: ProcessRegistry, receipts: Receipts, store_format: int) -> None:
         self._registry = registry
         self.receipts = receipts
         self.own_id: str | None = None  # set if this process is a broker
         self.own_url: str | None = None  # this process's Flight URL, if it is a broker
         self.end_session: Callable[[str], object] = lambda _: None  # called for sessions that any broker has retired
         self._retired_sessions: deque[tuple[str, float]] = deque(maxlen=2000)
-        self._abilities = _ABILITIES
+        self._abilities = {"format": store_format}
         self._urls: list[str] = []
         self._pipe_runners: list[str] = []
         self._refreshed_at = self._returned_at = float("-inf")
@@ -95,14 +100,8 @@ class Cluster:
         """The live broker that started last, for each URL that is advertised for a protocol."""
         return {broker.urls[protocol]: broker for broker in self._oldest_first() if protocol in broker.urls}
 
-    def brokers_lacking(self, ability: str) -> list[BrokerInfo]:
-        """The live brokers whose version predates a feature."""
-        return _newest_by_address(
-            _broker_info(body) for body in self._registry.members(_SCOPE).values() if not body.get(ability)
-        )
-
     def _oldest_first(self) -> list[BrokerInfo]:
-        return sorted(map(_broker_info, self._registry.members(_SCOPE).values()), key=lambda broker: broker.started_at)
+        return sorted(map(_broker_info, self._registry.members(BROKERS).values()), key=lambda broker: broker.started_at)
 
     def urls(self) -> list[str]:
         """The brokers' Flight URLs, without a query. Empty unless this process is a broker that reaches the database."""
@@ -122,7 +121,7 @@ class Cluster:
         return self.own_url is None or self.owner(segment_id) == self.own_url
 
     def pipe_share(self) -> PipeShare:
-        """The pipes that this broker runs. Brokers that cannot run any, or are set not to, get none."""
+        """The pipes that this broker runs. Brokers that are set not to run any get none."""
         return PipeShare(self.own_id, self._pipe_runners)
 
     def retire_session(self, session_id: str) -> None:
@@ -131,9 +130,9 @@ class Cluster:
 
     def join(self, describe: Callable[[], BrokerInfo], *, runs_pipes: bool = True) -> None:
         """Registers this process as a broker until `leave`."""
-        self._abilities = _ABILITIES | {"pipes": runs_pipes}
+        self._abilities["pipes"] = runs_pipes
         self.own_url = describe().flight
-        entry = self._registry.join(_SCOPE, asdict(describe()) | self._abilities)
+        entry = self._registry.join(BROKERS, asdict(describe()) | self._abilities)
         self.own_id = describe().id
         self._refresh()
         self._thread = threading.Thread(target=self._run, args=(entry, describe), name="jjq-cluster", daemon=True)
@@ -141,7 +140,7 @@ class Cluster:
 
     def _refresh(self) -> None:
         """Reloads the live brokers from the registry, and ends the sessions that any broker has retired."""
-        bodies = self._registry.members(_SCOPE).values()
+        bodies = self._registry.members(BROKERS).values()
         self._urls = sorted(filter(None, {self.own_url, *(body["flight"] for body in bodies)}))
         runners = [_broker_info(body) for body in bodies if body.get("pipes")]
         self._pipe_runners = [broker.id for broker in _newest_by_address(runners)]

@@ -12,7 +12,7 @@ from pathlib import Path
 from jjq.system.liveness import LivenessLock, is_locked
 
 _LOCK = "lock"
-_MAX_AGE_S = 7 * 86_400  # for directories without a lock, which older versions create
+_EMPTY_AGE_S = 3600  # an empty directory may be one whose owner is about to lock it
 
 
 def path_of(name: str) -> Path:
@@ -49,9 +49,8 @@ def remove_abandoned() -> int:
                 continue
             names = {file.name for file in path.iterdir()}
             was_locked = names > {_LOCK}  # the owner takes the lock before it adds other files
-            # Older releases take no lock, and write only ID.arrow into jjq-ID. Such a directory is removed by age.
-            is_old = names <= {_LOCK, f"{path.name[4:]}.arrow"} and time.time() - status.st_mtime > _MAX_AGE_S
-            if (was_locked or is_old) and not is_locked(path / _LOCK):
+            is_left_empty = names <= {_LOCK} and time.time() - status.st_mtime > _EMPTY_AGE_S
+            if (was_locked or is_left_empty) and not is_locked(path / _LOCK):
                 _remove_directory(path)
                 removed_count += 1
     return removed_count

@@ -24,6 +24,7 @@ from jjq.directory.inventory import in_use
 from jjq.directory.objects import ObjectFiles
 from jjq.directory.outdated import newer_files
 from jjq.directory.sqlite import SqliteDriver
+from jjq.directory.upgrading import lock_alone
 from jjq.errors import DamagedSegment, InvalidArgument, StoreError, StoreFormat
 from jjq.format.codec import ENTRY_SIZE, crc32c, entries_valid
 from jjq.storage.reused_files import Fingerprint, fingerprint
@@ -60,10 +61,8 @@ class BackupTarget:
             raise InvalidArgument(f"{self.path} is not a backup of {self._source}; {_ADVICE}")
         fd = files.open_lock(self.path / layout.STORE_LOCK)
         try:
-            if not files.lock(fd, wait=False):
-                raise StoreError(
-                    f"the backup {self.path} is open in {root.describe_users(self.path)}; close it and try again"
-                )
+            if users := lock_alone(self.path, fd):
+                raise StoreError(f"the backup {self.path} is open in {users}; close it and try again")
             try:
                 yield
             finally:
@@ -204,9 +203,9 @@ class BackupTarget:
         for topic in catalog.topics():
             if previous_catalog is None or previous_catalog.topic_by_id(topic.id) is None:
                 topic_file.write(self.path, catalog, topic)
-        self._mirror_file(layout.TOKENS)
+        self._mirror_tokens()
         if previous_catalog is not None:  # the new catalog may need a later format
-            self._mirror_file(layout.IDENTITY)
+            self._write_identity()
         obsolete_keys = [
             key for key in sorted(set(layout.walk(self.path)).difference(keys)) if _is_obsolete(catalog, key)
         ]
@@ -217,7 +216,7 @@ class BackupTarget:
 
     def commit(self) -> None:
         self._replace_catalog(NEXT_CATALOG)
-        self._mirror_file(layout.IDENTITY)  # a first backup becomes a store here
+        self._write_identity()  # a first backup becomes a store here
 
     def _replace_catalog(self, replacement: str) -> None:
         """Moves a new catalog into place.
@@ -261,14 +260,19 @@ class BackupTarget:
             files.unlink(journal)
         files.replace(self.path / layout.BACKUP_TEMPORARY, self.path / layout.BACKUP)
 
-    def _mirror_file(self, key: str) -> None:
-        if (path := self._source / key).exists():
+    def _write_identity(self) -> None:
+        """Copies the store's identity. The backup gets this release's format, even if the store has an earlier one."""
+        identity = root.with_current_format(root.read_identity(self._source))
+        self._write_if_changed(layout.IDENTITY, layout.to_json(identity))
+
+    def _mirror_tokens(self) -> None:
+        if (path := self._source / layout.TOKENS).exists():
             mode = stat.S_IMODE(path.stat().st_mode)
             if mode & (stat.S_IXUSR | stat.S_IWOTH):  # made up by a file system that has no permissions
                 mode = 0o600
-            self._write_if_changed(key, files.read(path), mode if key == layout.TOKENS else None)
-        elif key != layout.IDENTITY:
-            files.unlink(self.path / key)
+            self._write_if_changed(layout.TOKENS, files.read(path), mode)
+        else:
+            files.unlink(self.path / layout.TOKENS)
 
     def _write_if_changed(self, key: str, data: bytes, mode: int | None = None) -> None:
         if not (path := self.path / key).exists() or files.read(path) != data:

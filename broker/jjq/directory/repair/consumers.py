@@ -111,8 +111,7 @@ def _move_to_successor(tx: Statements, old_id: str, topic: TopicRow, pipes: Sequ
             tx.run("rewind_channel", **parameters, offset=_resume_offset(topic, old_id, partition, first_offset))
     tx.run("move_channels", **ids)
     for channel_id, _, stored_offset in tx.rows("revival_positions", topic_id=old_id):
-        guard_bit = stored_offset & REVIVAL_GUARD
-        moved_offset = _resume_offset(topic, old_id, 0, stored_offset & ~REVIVAL_GUARD) | guard_bit
+        moved_offset = _resume_offset(topic, old_id, 0, stored_offset & ~REVIVAL_GUARD)
         tx.run("set_channel_dead", channel_id=channel_id, dead_topic_id=topic.id, dead_next=moved_offset)
     for pipe in (pipe for pipe in pipes if pipe.source_id == old_id):
         for partition, offset in tx.rows("pipe_offsets", id=pipe.id):

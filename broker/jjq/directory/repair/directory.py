@@ -17,14 +17,13 @@ from jjq.directory.repair.catalog_check import assess, open_backup
 from jjq.directory.repair.catalog_rows import carry_over_dead_uploads, restore_archive
 from jjq.directory.repair.rebuild import CatalogRebuild, is_intact
 from jjq.directory.root import (
-    check_format,
-    describe_users,
     new_identity,
     read_identity,
     record_cold_store,
     store_not_found,
 )
 from jjq.directory.sqlite import SqliteDriver
+from jjq.directory.upgrading import lock_alone, raise_format_locked
 from jjq.errors import StoreError
 from jjq.model import TopicRow
 from jjq.reports import RepairReport
@@ -71,8 +70,8 @@ class DirectoryRepair:
         return fd
 
     def _lock(self, fd: int) -> None:
-        if not files.lock(fd, wait=False):
-            raise StoreError(f"{self.root} is open in {describe_users(self.root)}; close it everywhere, then repair it")
+        if users := lock_alone(self.root, fd):
+            raise StoreError(f"{self.root} is open in {users}; close it everywhere, then repair it")
 
     def quarantine(self, file: Path | str, reason: str) -> None:
         """Durably moves a file, if it exists, to `quarantine/<time of this repair>/<original path>`."""
@@ -91,7 +90,7 @@ class DirectoryRepair:
         path = self.root / layout.IDENTITY
         body = layout.read_json(path)
         if body is not None and isinstance(body.get("format"), int) and isinstance(body.get("id"), str):
-            check_format(self.root, body["format"])
+            raise_format_locked(self.root)
         else:
             self.quarantine(path, "it cannot be read")
             layout.write_json(path, new_identity())

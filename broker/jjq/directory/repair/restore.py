@@ -60,7 +60,7 @@ def restore(url: object, root: Path, progress: Progress | None, adopt: bool) -> 
             files.make_dirs(path.parent)
             layout.write_json(path, body)
     files.make_dirs(root / layout.TOPICS)
-    identity = {"format": directory.COLD_FORMAT, "id": settings.store_id, cold.SETTINGS: settings._asdict()}
+    identity = {"id": settings.store_id, cold.SETTINGS: settings._asdict()}
     if periods := [body[cold.GRACE] for body in topics.values() if cold.GRACE in body]:
         identity[cold.GRACE] = max(periods)
     layout.write_json(root / layout.IDENTITY, directory.new_identity() | identity)

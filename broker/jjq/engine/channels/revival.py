@@ -150,7 +150,6 @@ class _Revival:
         return RevivalState(
             topic_id=self._dead_letter_topic.id,
             next_offset=self._next_offset,
-            is_guarded=self._stored_state.is_guarded and not self.is_complete,
             chosen_topic_id=self._dead_letter_topic.id,
             chosen_digests=digests,
         )

@@ -18,6 +18,7 @@ from jjq.engine.jobs.status import MeasuredJob, export_status, query_status, wit
 from jjq.engine.jobs.topic_listing import TopicListing
 from jjq.errors import InvalidArgument
 from jjq.storage.context import Context
+from jjq.storage.lifecycle import keeping_format
 
 MAX_LISTED = 500  # of each kind, because every job is a series in the metrics
 _MAX_LOCATION_BYTES = 4096
@@ -76,6 +77,7 @@ class EngineJobs:
                 return True
         return False
 
+    @keeping_format()  # an export only reads the store
     def record_export(self, run: ExportRun) -> None:
         self._context.check_open(write=True)
         row = self._context.catalog.topic_by_id(run.topic_id)

@@ -48,6 +48,7 @@ class MaintenanceScheduler:
         self._failed_builds = FailedBuilds()
         self._has_errors = False  # in the last run that this process knows of
         self._run_began_at: float | None = None  # while a run is in progress
+        self._has_logged_wait = False
         self._threads: list[threading.Thread] = []
         try:
             self._start("jjq-maintenance", self._maintain)
@@ -108,6 +109,8 @@ class MaintenanceScheduler:
 
     def _seal(self, context: Context) -> None:
         """Seals segments once if this process's maintenance run is slow, and repeatedly while the backlog is urgent."""
+        if self._awaits_upgrade(context):
+            return
         is_late = (began_at := self._run_began_at) is not None and time.monotonic() - began_at > INTERVAL_S / 2
         while not self._stopped.is_set():
             with Maintenance(context, stop=self._stopped) as maintenance:
@@ -118,8 +121,22 @@ class MaintenanceScheduler:
                 return
             is_late = False
 
+    def _awaits_upgrade(self, context: Context) -> bool:
+        """Whether the store has an earlier format. It then keeps it, so that a reader can go back to that release."""
+        if not context.storage.lifecycle.has_earlier_format():
+            return False
+        if context.is_live and not self._has_logged_wait:
+            self._has_logged_wait = True
+            log.warning(
+                "%s has the format of an earlier release, so its maintenance waits for a write or `jjq upgrade`",
+                context.location,
+            )
+        return True
+
     def run_if_due(self, context: Context) -> bool:
         """Runs maintenance if it is due. Returns whether it ran."""
+        if self._awaits_upgrade(context):
+            return False
         if not context.is_live and context.storage.is_unwritten_copy():
             return False  # retention would empty a backup that is only being read
         context.is_live = True

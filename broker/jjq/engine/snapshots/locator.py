@@ -15,6 +15,7 @@ from jjq.model import NOW, Slice, TablePart, TableSnapshot
 from jjq.scans import history
 from jjq.scans.source import LogAccess
 from jjq.storage.context import Context
+from jjq.storage.lifecycle import keeping_format
 
 _log = logging.getLogger("jjq.topic")
 
@@ -116,7 +117,7 @@ class SnapshotLocator(LogAccess):
         self._unusable_ids.add(snapshot.uuid)
         _log.warning("%s; reading the log instead", error)
         if not snapshot.is_base and not self.context.read_only:
-            with contextlib.suppress(JjqError):  # so that maintenance rebuilds it
+            with contextlib.suppress(JjqError), keeping_format():  # so that maintenance rebuilds it
                 catalog.snapshots.drop([snapshot], self.context.now_us() + GRACE_US)
 
 

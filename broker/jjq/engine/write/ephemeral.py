@@ -18,6 +18,7 @@ from jjq.errors import JjqError, RecordTooLarge, TopicDeleted, TopicFull
 from jjq.format.requests import MorePartitions
 from jjq.model import TopicRow
 from jjq.storage.context import Context
+from jjq.storage.lifecycle import keeping_format
 
 
 class TopicHolder:
@@ -181,5 +182,5 @@ def forget_other_boots(context: Context) -> None:
     """Deletes the ephemeral topics from before the last reboot."""
     for name, boot_id in context.catalog.ephemeral_topics():
         if boot_id != context.boot_id:
-            with contextlib.suppress(JjqError):
+            with contextlib.suppress(JjqError), keeping_format():
                 topics.delete(context, topics.find(context, name))

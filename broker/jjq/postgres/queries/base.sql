@@ -51,11 +51,7 @@ SELECT holder FROM heartbeats WHERE scope = :scope AND member = '' FOR SHARE
 SELECT member, body FROM heartbeats WHERE scope = :scope AND expires_at >= now_us() ORDER BY member
 
 -- name: drop_heartbeats
--- The joint lock ends with its last claim. A claim that is too new for this statement's snapshot has changed its expiry.
-DELETE FROM heartbeats WHERE holder = ANY(:holders::text[]) OR (holder = 'joint'
-AND expires_at = (SELECT expires_at FROM heartbeats WHERE scope = 'maintenance' AND member = '')
-AND NOT EXISTS (SELECT FROM heartbeats WHERE scope = ANY(:joint_scopes::text[]) AND holder <> ALL(:holders::text[])
-AND expires_at >= now_us()))
+DELETE FROM heartbeats WHERE holder = ANY(:holders::text[])
 
 -- name: drop_old_heartbeats
 DELETE FROM heartbeats WHERE expires_at < :before

@@ -1,19 +1,5 @@
 -- Packs; see storage/bucket/packs.py. The keys of a pack's parts sort between `OBJECT#` and `OBJECT$`.
 
--- name: store_format
-SELECT format FROM store
-
--- name: raise_store_format
-UPDATE store SET format = :format WHERE format < :format
-
--- name: begin_packed_uploads
--- Adds nothing in format 1. Asking each time also covers a database that was restored to before its upgrade.
-WITH allowed AS (SELECT FROM store WHERE format >= 2), added AS (
-    INSERT INTO uploads (key, subject, bytes, state, evicted, changed_at)
-    SELECT u.*, 'pending', 1, now_us() FROM allowed, unnest(:keys::text[], :subjects::text[], :sizes::bigint[]) u
-    ON CONFLICT DO NOTHING)
-SELECT count(*) > 0 FROM allowed
-
 -- name: dead_uploads
 -- PostgreSQL's form returns objects. A pack is due with the part that died last.
 SELECT split_part(u.key, '#', 1) FROM uploads u WHERE u.state <> 'live' AND u.state = 'dead' AND u.changed_at <= :before

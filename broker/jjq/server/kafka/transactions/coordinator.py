@@ -28,7 +28,6 @@ from jjq.server.operations.internals import (
     StaleGeneration,
     TransactionConflict,
     TransactionRow,
-    cluster_of,
     store_time_us,
 )
 
@@ -120,7 +119,6 @@ def init_producer_id(client: Client, request: Request) -> Reply:
                 f"transaction.timeout.ms is {body.transaction_timeout_ms}, and max_transaction_timeout_s is {limit}"
             )
             raise _log_refusal(client, name, Code.INVALID_TRANSACTION_TIMEOUT, reason)
-        _check_brokers(client, name, Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED)
         server = row.server or client.state.transactions.server()
         new_state = old_state.initialised(
             _sender_of(body), body.transaction_timeout_ms * 1000, secrets.randbits(ID_BITS), server
@@ -188,11 +186,10 @@ def add_offsets(client: Client, request: Request) -> Reply:
 def _begin_transaction(client: Client, name: str, sender: Producer, partitions: Iterable[Partition]) -> None:
     def begin(row: TransactionRow, old_state: Transaction) -> None:
         new_state = old_state.begun(sender, partitions, store_time_us(client.state.store), row.server)
-        if new_state.number != old_state.number:
-            _check_brokers(client, name, Code.COORDINATOR_NOT_AVAILABLE)
-            if client.state.transactions.count_open() >= (limit := client.state.settings.max_open_transactions):
-                reason = f"the store has reached max_open_transactions ({limit})"
-                raise _log_refusal(client, name, Code.COORDINATOR_LOAD_IN_PROGRESS, reason)
+        limit = client.state.settings.max_open_transactions
+        if new_state.number != old_state.number and client.state.transactions.count_open() >= limit:
+            reason = f"the store has reached max_open_transactions ({limit})"
+            raise _log_refusal(client, name, Code.COORDINATOR_LOAD_IN_PROGRESS, reason)
         if new_state != old_state:
             fence_after_failover(client, row, old_state)
             client.state.transactions.save(new_state.to_row(row))
@@ -212,7 +209,6 @@ def add_pending_offsets(
         )
         if not new_state.topics:
             new_state = replace(new_state, sources=sorted({offset.topic for offset in offsets}))
-        _check_brokers(client, row.id, Code.COORDINATOR_NOT_AVAILABLE)
         client.state.transactions.add_offsets(new_state.to_row(row), body.group_id, generation, offsets, has_epochs)
 
     try:
@@ -280,19 +276,6 @@ def report_errors(client: Client, request: Request, reply: Reply) -> Iterator[No
         client.state.refusals.warn(("transaction", error.code), f"a request of a transaction failed: {error}")
         is_final = client.state.store.read_only
         reply["error_code"] = Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED if is_final else Code.COORDINATOR_NOT_AVAILABLE
-
-
-def _check_brokers(client: Client, name: str, code: Code) -> None:
-    """Refuse transactions while a broker that lacks them shares the store.
-
-    An older broker would give a consumer its committed offsets while newer ones are pending.
-    """
-    cluster = cluster_of(client.state.store)
-    if cluster is None:
-        return
-    if older_brokers := cluster.brokers_lacking("transactions"):
-        versions = ", ".join(sorted({broker.version for broker in older_brokers}))
-        raise _log_refusal(client, name, code, f"brokers of version {versions} share the store; upgrade or stop them")
 
 
 def _log_refusal(client: Client, name: str, code: Code, reason: str) -> KafkaError:

@@ -9,7 +9,7 @@ import pytest
 
 from jjq.columns.iso_times import cast_time, cast_times
 from jjq.columns.json_encoding import columns_to_json
-from jjq.columns.json_rows import JsonRow, columns_from_json, parse_row, rows_from_json
+from jjq.columns.json_rows import JsonRow, columns_from_json, decode_json, parse_row, rows_from_json
 from jjq.columns.row_format import RowFormat
 from jjq.columns.rows import rows_to_columns
 from jjq.errors import SchemaMismatch
@@ -88,3 +88,10 @@ def test_bad_row_is_identified(bad):
         rows_to_columns([JsonRow(b'{"N":1}'), JsonRow(bad)], pa.schema({"n": pa.int64(), "s": pa.string()}))
     assert raised.value.details["record"] == 1
     assert columns_from_json([bad], pa.schema({"n": pa.int64(), "s": pa.string()})) is None
+
+
+@pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be", "utf-32-le"])
+def test_json_that_is_not_utf8_needs_a_byte_order_mark(encoding):
+    assert decode_json('\ufeff{"a": "é"}'.encode(encoding)) == {"a": "é"}
+    with pytest.raises(ValueError, match="invalid JSON"):
+        decode_json('{"a": "e"}'.encode(encoding))

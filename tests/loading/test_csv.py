@@ -1,4 +1,4 @@
-"""Detection of the encoding and layout of CSV files."""
+"""Detection of the layout of CSV files."""
 
 import bz2
 import csv
@@ -26,7 +26,7 @@ COMPRESSED = {
 }
 SPELLINGS = {
     **COMPRESSED,
-    **{name: TEXT.encode(name) for name in ("utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32", "cp1252")},
+    **{name: TEXT.encode(name) for name in ("utf-8-sig", "utf-16", "utf-32")},
     **{f"separator {each!r}": TEXT.replace(",", each) for each in (";", "\t", "|", ", ")},
     **{f"line end {each!r}": TEXT.replace("\n", each) for each in ("\r\n", "\r", ",\n", "\n\n  \n,,\n")},
     **{f"title {each!r}": each + TEXT for each in ("Prices\n", "Prices,,\n,,\n", "# a: 1\n# b, c\n", "sep=,\n")},
@@ -98,53 +98,6 @@ def test_error_names_the_line_and_a_flag_that_settles_it(path, content, line, op
         load(path, content)
     assert caught.value.details["line"] == line
     assert load(path, **options).columns[-1].to_pylist() == last
-
-
-def test_long_western_text_is_accepted_and_czech_is_not_misread(path):
-    for text in ("Größe für Äpfel", "crème brûlée à emporter", "Søren på Ærø", "ação São João", "5 € – 3 m²", "£5"):
-        assert set(load(path, ("a\n" + f"{text}\n" * 50).encode("cp1252"))["a"].to_pylist()) == {text}
-    with pytest.raises(InputError, match="--encoding"):
-        load(
-            path,
-            ("a\n" + "Jiří Dvořák\nPlzeň\nČerný\nPřerov\nDěčín\nTřebíč\nMělník\nPříbram\nBřeclav\n").encode("cp1250"),
-        )
-
-
-@pytest.mark.parametrize(
-    ("encoding", "words"),
-    [
-        ("cp1252", "België Italië Servië Tunesië Syrië Libië Albanië Georgië Armenië Brazilië Australië Indonesië"),
-        ("cp1252", "José Müller François Søren Muñoz João Björk Hélène Åsa Niccolò Zoë Ramón Jürgen"),
-        ("cp1250", "Győr Pécs Gödöllő Kőszeg Veszprém Kecskemét Nyíregyháza Szőlős Fűzfő"),
-        ("cp1250", "Kočevje Črnomelj Radeče Zreče Luče Rače Čatež Solčava Pišece Semič Vače Peč Moravče"),
-        ("cp1254", "İzmir Muğla Eskişehir Diyarbakır Balıkesir Uşak Aydın Niğde Kırşehir Çorum Muş"),
-        ("cp1257", "Klaipėda Šiauliai Marijampolė Kėdainiai Telšiai Tauragė Ukmergė Plungė Šilutė Biržai Varėna"),
-        ("cp1252", "Málaga Córdoba Almería Cádiz León Jaén Bogotá Medellín Cancún Mérida Montréal Genève Liège Tromsø"),
-        ("cp1252", "«été» «clé» «créé» «déjà» «règle» «entrée» «détail» «numéro» «accès» «modèle»"),
-        ("mac_roman", "République Macédoine Corée Bénin Algérie Sénégal Guinée"),
-        ("cp949", "강남점 강서점 송파점 마포점 서초점 노원점 부산점 분당점 성북점 목동점"),
-        ("big5", "台北市 新北市 台中市 台南市 高雄市 基隆市 新竹市 嘉義市 花蓮縣 宜蘭縣"),
-        ("cp932", "ソウル データ センター 東京都 大阪府 ポイント 表示 注文"),
-        ("euc_jp", "ソウル データ センター 東京都 大阪府 ポイント 表示 注文"),
-        ("cp1253", "Αθήνα Θεσσαλονίκη Πάτρα Ηράκλειο Λάρισα Βόλος Ιωάννινα"),
-        ("cp1251", "Заказы из Казани и Новосибирска отправлены вчера вечером покупателям"),
-    ],
-)
-def test_legacy_text_loads_as_it_is_or_with_the_advised_encoding(path, encoding, words):
-    content, options = f"a\n{words}\n".encode(encoding), {}
-    if encoding != "cp1252":
-        with pytest.raises(InputError) as caught:
-            load(path, content)
-        options = {"encoding": str(caught.value).split("--encoding ")[1]}
-    assert load(path, content, **options)["a"].to_pylist() == [words]
-
-
-def test_encoding_is_decided_by_the_first_non_ascii_text(path):
-    filler = (b"x" * 1000 + b"\n") * 100
-    assert load(path, b"a\n" + filler + b"caf\xe9", batch_bytes=50_000)["a"][-1].as_py() == "café"
-    with pytest.raises(InputError) as caught:
-        load(path, "é\n".encode() + filler + b"caf\xe9\n", batch_bytes=50_000)
-    assert caught.value.details["line"] == 102
 
 
 def test_binary_columns_keep_their_bytes(path):

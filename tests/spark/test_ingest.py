@@ -42,12 +42,22 @@ def rows(store):
 
 def test_each_file_is_detected_separately(run, store, capfd):
     files = {
-        "year=2021/a.csv": 'Report\n\nzip;price;note\n01067;1,5;"café\n""x"""\n02;2;\n'.encode("cp1252"),
+        "year=2021/a.csv": 'Report\n\nzip;price;note\n01067;1,5;"café\n""x"""\n02;2;\n'.encode(),
         "year=2022/b.csv.gz": gzip.compress('Note,Price,ZIP\n"a \\"b\\"",2.5,99\n'.encode("utf-16")),
     }
     assert run(files) == 0
     assert rows(store) == [("01067", 1.5, 'café\n"x"', 2021), ("02", 2.0, None, 2021), ("99", 2.5, 'a "b"', 2022)]
     assert "ingest: 3 rows" in capfd.readouterr().out
+
+
+def test_file_that_is_not_utf8_stores_nothing_until_its_encoding_is_named(run, store, capfd):
+    plain_rows = ("x" * 99 + "\n") * 50_000  # more than the loader reads at once
+    files = {"1.csv": "s\nüber\n".encode("utf-8-sig"), "2.csv": f"s\n{plain_rows}café\n".encode("windows-1252")}
+    assert run(files, "--schema", "s STRING") != 0
+    assert "2.csv, line 50002" in capfd.readouterr().err
+    assert store.topics() == []
+    assert run({}, "--schema", "s STRING", "--encoding", "windows-1252") == 0
+    assert rows(store) == [("café",), *[("x" * 99,)] * 50_000, ("über",)]
 
 
 def test_ambiguous_values_are_read_alike_in_all_files_and_runs(run, store, tmp_path):

@@ -35,7 +35,7 @@ _OPTIONS = [
     option(
         "--format file_format", "Input format.  [default: by file extension or content, or else lines]", loading.FORMATS
     ),
-    option("--encoding NAME", "Text encoding, such as cp1250.  [default: detected]", loading.parse_encoding),
+    option("--encoding NAME", "Text encoding, such as windows-1252.  [default: utf-8]", loading.parse_encoding),
     option("--delimiter CHAR", "CSV separator; \\t is a tab.  [default: detected]", _parse_delimiter),
     option(
         "--quoting",

@@ -197,10 +197,20 @@ def _create_topic(
 
     `metadata` has the command's options, of which `key` and `timestamp` must name columns of that schema.
     """
+    from jjq.loading.reader import check_text
+
     sources = conventions.sources
     timestamps = "broker" if metadata["timestamp"] is None else "producer"
-    if sources[0].options.from_export:
-        return store.create_topic(name, timestamps=timestamps, exist_ok=True)
+    schema = None if sources[0].options.from_export else _infer_columns(conventions, columns, notify, metadata)
+    for source in sources:
+        check_text(source, schema, conventions)
+    return store.create_topic(name, schema=schema, timestamps=timestamps, exist_ok=True)
+
+
+def _infer_columns(
+    conventions: Conventions, columns: Sequence[pa.Field], notify: Notify, metadata: dict[str, Any]
+) -> pa.Schema | None:
+    sources = conventions.sources
     if not columns and all(
         source.detect_format() == "lines" and not source.consumed_bytes and source.file_format is None
         for source in sources
@@ -211,7 +221,7 @@ def _create_topic(
     for flag in ("key", "timestamp"):
         if metadata[flag] is not None and (schema is None or metadata[flag] not in schema.names):
             raise UsageError(f"--{flag}: the input has no column {metadata[flag]!r}")
-    return store.create_topic(name, schema=schema, timestamps=timestamps, exist_ok=True)
+    return schema
 
 
 def _find_topic(store: jjq.Store, name: str, files: Sequence[Path | str], *, create: bool) -> jjq.Topic | None:
@@ -371,10 +381,15 @@ class TopicLoad:
         )
 
     def stream(self) -> dict[str, Any]:
-        """Push each table as soon as it is read."""
+        """Check the text of all files, and then push each table as soon as it is read."""
+        from jjq.loading.reader import check_text
+
         rows_in_flight = 0
         written_ranges: list[PositionRange] = []
         try:
+            for source in self.sources:
+                if source.size is not None:  # choosing the columns would wait for a pipe
+                    check_text(source, self._input_schema(source), self.conventions)
             for table, key in self.tables():
                 rows_in_flight = len(table)
                 receipt = self._push_table(table, key)

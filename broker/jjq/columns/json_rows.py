@@ -16,6 +16,7 @@ from typing import Any
 
 import pyarrow as pa
 
+from jjq.base.byte_order_marks import find_marked_encoding
 from jjq.base.checks import reject_duplicate_keys
 from jjq.columns.buffers import integer_array
 from jjq.columns.coercion import CONVERSION_ERRORS, to_array
@@ -41,8 +42,10 @@ def decode_json(
     With `exact`, fractional numbers become Decimal, so that a decimal column gets every digit.
     """
     try:
+        # Given bytes, `json` would guess UTF-16 and UTF-32 from their NULs.
+        text = data.decode(find_marked_encoding(data) or "utf-8").removeprefix("\ufeff")
         return json.loads(
-            data,
+            text,
             parse_constant=_reject_constant,
             object_pairs_hook=pairs_hook,
             parse_float=json_number if exact else None,

@@ -12,7 +12,6 @@ from jjq.errors import InvalidArgument, JjqError
 FORMATS = ("lines", "json", "csv", "parquet", "arrow")
 QUOTING = ("double", "backslash", "none")
 DECIMAL_SEPARATORS = {"point": ".", "comma": ","}
-DECIMAL_MARKS = DECIMAL_SEPARATORS  # for copies of the example jobs of 0.2.0
 
 
 class InputError(JjqError):
@@ -80,7 +79,7 @@ def parse_encoding(text: str) -> str:
     try:
         "a".encode(text)
     except (LookupError, ValueError):
-        raise OptionError(f"unknown encoding {text!r}; use a name such as utf-8, cp1252 or shift_jis") from None
+        raise OptionError(f"unknown encoding {text!r}; use a name such as utf-8, windows-1252 or shift_jis") from None
     return text
 
 

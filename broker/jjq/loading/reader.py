@@ -41,15 +41,14 @@ def read_tables(
     conventions = conventions or Conventions([source])
     if schema is not None:
         conventions.scan_files = functools.partial(evidence.in_files, conventions.sources, schema.names, schema)
-    takes_lines = schema is None or (len(schema) == 1 and schema.types[0] in _TEXT_TYPES)
     from_export = source.options.from_export
     if from_export and source.detect_format() == "lines" and (source.consumed_bytes or source.file_format):
         raise OptionError(
             f"{source.name} is not an export in Parquet, JSON or CSV; check --format, or omit --from-export"
         )
-    source.file_format = source.file_format or ("lines" if takes_lines else source.detect_format())
+    source.file_format = _choose_format(source, schema)
     if source.file_format == "lines":
-        if not takes_lines:
+        if not _takes_lines(schema):
             raise OptionError(f"the topic has a schema, so {source.name} needs --format json, csv, parquet or arrow")
         if key is not None and schema is None:
             raise OptionError("lines have no columns to take a key from; use --format json")
@@ -59,8 +58,7 @@ def read_tables(
     elif source.file_format == "json":
         tables = _read_json_values(source, key) if schema is None else _read_json_rows(source, schema, conventions)
     elif source.file_format == "csv":
-        plain_schema = pa.schema([_PLAIN_COLUMNS.field(0)]) if source.options.no_header else _PLAIN_COLUMNS
-        tables = _read_csv(source, schema or plain_schema, conventions, plain=schema is None)
+        tables = _read_csv(source, schema, conventions)
     else:
         tables = _read_columnar(source, schema)
     partition_values = {} if schema is None else _partition_values(source, schema, conventions)
@@ -77,6 +75,44 @@ def read_tables(
                 table = table.append_column(name, pa.repeat(value, len(table)))
         batch_rows = _MAX_CELLS // len(schema or _PLAIN_COLUMNS)
         yield from (table.slice(start, batch_rows) for start in range(0, len(table), batch_rows))
+
+
+def check_text(source: InputSource, schema: pa.Schema | None, conventions: Conventions) -> None:
+    """Raise InputError if `read_tables` would refuse the file's bytes as text, so that a caller stores none of it.
+
+    A pipe can be read only once, so it is not checked.
+    """
+    if source.size is None or source.is_valid_text:
+        return
+    file_format = _choose_format(source, schema)
+    columns = schema or _PLAIN_COLUMNS
+    if file_format == "lines":
+        is_text = _takes_lines(schema) and _are_lines_text(source, columns.field(0))
+    else:
+        is_text = file_format in ("csv", "json")
+    if not is_text:
+        return
+    try:
+        _exhaust(utf8_chunks(source))
+    except InputError:
+        if file_format != "csv" or pa.binary() not in columns.types:
+            raise
+        # Binary columns take any bytes, and only parsing shows which columns have them.
+        _exhaust(read_tables(source, schema, conventions=conventions))
+
+
+def _exhaust(items: Iterable[object]) -> None:
+    for _ in items:
+        pass
+
+
+def _takes_lines(schema: pa.Schema | None) -> bool:
+    return schema is None or (len(schema) == 1 and schema.types[0] in _TEXT_TYPES)
+
+
+def _choose_format(source: InputSource, schema: pa.Schema | None) -> str:
+    is_detected = source.options.from_export or not _takes_lines(schema)
+    return source.file_format or (source.detect_format() if is_detected else "lines")
 
 
 def _partition_values(source: InputSource, schema: pa.Schema, conventions: Conventions) -> dict[str, pa.Scalar]:
@@ -138,14 +174,21 @@ class _Rejections:
         return table
 
 
+def _are_lines_text(source: InputSource, field: pa.Field) -> bool:
+    return bool(source.options.encoding or field.type == pa.string())
+
+
 def _read_lines(source: InputSource, field: pa.Field) -> Iterator[pa.Table]:
-    chunks = utf8_chunks(source) if source.options.encoding or field.type == pa.string() else source.chunks()
+    chunks = utf8_chunks(source) if _are_lines_text(source, field) else source.chunks()
     for _, lines in line_blocks(source, chunks, source.options.max_record_bytes):
         yield pa.table({field.name: pa.array(lines, field.type)})
 
 
-def _read_csv(source: InputSource, schema: pa.Schema, conventions: Conventions, *, plain: bool) -> Iterator[pa.Table]:
-    """Yield a CSV file's rows in the types of `schema`. `plain` means that the topic has no schema of its own."""
+def _read_csv(source: InputSource, schema: pa.Schema | None, conventions: Conventions) -> Iterator[pa.Table]:
+    """Yield a CSV file's rows in the types of `schema`, or as plain values if there is none."""
+    plain = schema is None
+    if schema is None:
+        schema = pa.schema([_PLAIN_COLUMNS.field(0)]) if source.options.no_header else _PLAIN_COLUMNS
     reader = CsvReader(source, schema.names, binary=pa.binary() in schema.types)
     if not reader.names:
         raise EmptyInput(f"{source.name} is empty: it has no CSV columns to load")

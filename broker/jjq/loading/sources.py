@@ -56,8 +56,6 @@ class InputFile:
             {unquote(name): None if value == "__HIVE_DEFAULT_PARTITION__" else unquote(value) for name, value in pairs},
         )
 
-    below = in_directory  # for copies of the example jobs of 0.2.0
-
     @property
     def suffix(self) -> str:
         """The extension, ignoring that of a compression format."""
@@ -141,6 +139,7 @@ class InputSource:
         self.file_format = options.file_format or FORMAT_BY_SUFFIX.get(input_file.suffix)
         self.consumed_bytes = 0  # bytes before decompression
         self.unused_names = {*options.rename, *options.drop}  # those that have matched no column so far
+        self.is_valid_text = False  # set by a pass that has decoded all of it
         # The first pass over a CSV file detects these, and later passes follow it.
         self.delimiter: str | None = None
         self.header_line: int | None = None
@@ -313,8 +312,3 @@ class _RawReader(io.RawIOBase):
         self.consumed_bytes += len(data)
         self._has_ended = not data
         return data
-
-
-# Copies of the example jobs of 0.2.0 use these names.
-Input = InputFile
-Source = InputSource

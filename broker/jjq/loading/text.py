@@ -1,4 +1,4 @@
-"""Detects the encoding of a text file, converts it to UTF-8 and splits it into lines."""
+"""Converts a text file to UTF-8 and splits it into lines."""
 
 from __future__ import annotations
 
@@ -7,17 +7,16 @@ import itertools
 import re
 from collections.abc import Callable, Iterator
 
+from jjq.base.byte_order_marks import find_marked_encoding
 from jjq.errors import RecordTooLarge
-from jjq.loading.encodings import detect_other_encoding, non_ascii_words
 from jjq.loading.sources import InputSource
 
-_SIGNATURES = (
-    (rb"\xff\xfe\0\0|\0\0\xfe\xff", "utf-32"),
-    (rb"\xff\xfe|\xfe\xff", "utf-16"),
-    (rb"\xef\xbb\xbf", "utf-8"),
-    (rb"[^\0]\0[^\0]\0", "utf-16-le"),
-    (rb"\0[^\0]\0[^\0]", "utf-16-be"),
+NOT_UTF8 = (
+    "the file is not UTF-8; name its encoding with --encoding, such as --encoding windows-1252 for Western Excel files"
 )
+# UTF-16 can be valid UTF-8, but its first line break has a NUL on one side. Later NULs can be part of a value.
+_NUL_IN_FIRST_LINE = re.compile(rb"[^\0\r\n]*+[\r\n]?\0")
+_HEAD_BYTES = 4096
 
 
 def read_ahead(chunks: Iterator[bytes], is_enough: Callable[[bytes], object]) -> tuple[bytes, Iterator[bytes]]:
@@ -37,59 +36,62 @@ def count_lines(data: bytes) -> int:
 
 
 def utf8_chunks(source: InputSource, *, binary: bool = False) -> Iterator[bytes]:
-    """Yield the content as UTF-8. With `binary`, content without a declared encoding passes unchanged.
+    """Yield the content as UTF-8. Raises InputError for a byte that its encoding does not allow.
 
-    Without a declared encoding, the first non-ASCII bytes decide between UTF-8 and Windows-1252.
+    The encoding is that of a byte order mark, or else --encoding, or else UTF-8. With `binary`, content with neither a
+    mark nor --encoding passes unchanged.
     """
-    head, chunks = read_ahead(source.chunks(), lambda data: len(data) >= 4 or b"\n" in data)
-    encoding = source.options.encoding or next((name for regex, name in _SIGNATURES if re.match(regex, head)), None)
+    head, chunks = read_ahead(source.chunks(), lambda data: len(data) >= _HEAD_BYTES or b"\n" in data)
+    marked_encoding = find_marked_encoding(head)
+    encoding = marked_encoding or source.options.encoding
+    is_declared_unicode = encoding is not None and codecs.lookup(encoding).name.startswith("utf")
+    if not is_declared_unicode and _NUL_IN_FIRST_LINE.match(head):
+        raise source.error(
+            1, f"{NOT_UTF8}. It has NUL bytes: use --encoding utf-16-le or utf-16-be, or --encoding utf-8 to keep them"
+        )
     if binary and encoding is None:
         yield from chunks
         return
     decoder = codecs.getincrementaldecoder(encoding or "utf-8")()
-    line = 1
+    lines = _LineCounter(counts_returns=source.file_format == "csv")
     has_started = False
     for chunk in itertools.chain(filter(None, chunks), [b""]):
-        # ASCII needs no decoding, unless the decoder still holds the start of a character.
-        if chunk and encoding in (None, "utf-8") and chunk.isascii() and not decoder.getstate()[0]:
-            line = line + chunk.count(b"\n")
-            has_started = True
-            yield chunk
-            continue
         try:
-            text = decoder.decode(chunk, not chunk)
-        except UnicodeDecodeError as error:
-            valid_prefix = error.object[: error.start]
-            bad_line = line + valid_prefix.decode(encoding or "utf-8", "replace").count("\n")
-            cannot_switch_encoding = (
-                encoding is not None or not valid_prefix.isascii() or (not chunk and error.end - error.start > 1)
-            )
-            if cannot_switch_encoding:
-                problem = f"byte {error.object[error.start]:#04x} is not valid {encoding or 'utf-8'}"
-                raise source.error(bad_line, f"{problem}; repair the file or set --encoding") from error
-            _require_western(source, bad_line, error.object)
-            encoding = "cp1252"
-            decoder = codecs.getincrementaldecoder(encoding)()
-            text = decoder.decode(error.object)
-        except UnicodeError as error:
-            raise source.error(line, f"{error}; check --encoding") from error
-        if encoding is None and not text.isascii():
-            encoding = "utf-8"
-        if text:
+            text = decoder.decode(chunk, final=not chunk)
             data = (text if has_started else text.removeprefix("\ufeff")).encode()
-            line = line + data.count(b"\n")
-            has_started = True
+        except UnicodeError as error:
+            if isinstance(error, UnicodeDecodeError):
+                valid_text = error.object[: error.start].decode(encoding or "utf-8", "replace")
+                lines.add(valid_text.encode(errors="replace"))
+            if marked_encoding:
+                problem = (
+                    f"the file has the byte order mark of {marked_encoding}, but not that encoding; repair the line"
+                )
+            elif encoding:
+                problem = f"the file is not {encoding}; check --encoding"
+            else:
+                problem = NOT_UTF8
+            raise source.error(lines.current_line, problem) from error
+        has_started = has_started or bool(text)
+        if data:
+            lines.add(data)
             yield data
+    source.is_valid_text = True
 
 
-def _require_western(source: InputSource, line: int, data: bytes) -> None:
-    """Accept Windows-1252. Other legacy encodings are too similar to each other to choose without confirmation."""
-    if encoding := detect_other_encoding(data):
-        raise source.error(line, f"the text is not UTF-8; name its encoding, which may be --encoding {encoding}")
-    example = non_ascii_words(data)[:30].decode("cp1252")
-    source.warn_once(
-        f"line {line} is not UTF-8, so the file is read as Windows-1252 ({example!r}); --encoding overrides this"
-    )
+class _LineCounter:
+    """Numbers the lines of consecutive chunks. With `counts_returns`, a lone CR also ends a line, as in CSV."""
+
+    def __init__(self, *, counts_returns: bool) -> None:
+        self.current_line = 1
+        self._counts_returns = counts_returns
+        self._ends_in_return = False
+
+    def add(self, data: bytes) -> None:
+        self.current_line += count_lines(data) if self._counts_returns else data.count(b"\n")
+        if self._ends_in_return and data.startswith(b"\n"):  # one line break in two chunks
+            self.current_line -= 1
+        self._ends_in_return = self._counts_returns and data.endswith(b"\r")
 
 
 def line_blocks(source: InputSource, chunks: Iterator[bytes], limit: int) -> Iterator[tuple[int, list[bytes]]]:

@@ -29,6 +29,7 @@ from jjq.loading.conventions import ColumnPath, Conventions
 from jjq.loading.numbers import POINT_OR_THOUSANDS, any_match, contains, readings_by_separator
 from jjq.loading.options import DECIMAL_SEPARATORS, AmbiguousValue, NewKey
 from jjq.loading.sources import InputSource
+from jjq.loading.text import NOT_UTF8
 
 NULL_WORDS = frozenset([*csv.ConvertOptions().null_values, "\\N", "<NA>", "NaT"])
 VALUE_ERRORS = (ValueError, ArithmeticError, RecursionError, pa.ArrowException)
@@ -130,9 +131,7 @@ class ColumnParser:
                 values.append(self.from_text(cell.decode(), kind))
             except VALUE_ERRORS as error:
                 values.append(None)
-                errors[code] = (
-                    ValueError("the text is not UTF-8; set --encoding") if isinstance(error, UnicodeError) else error
-                )
+                errors[code] = AmbiguousValue(NOT_UTF8) if isinstance(error, UnicodeDecodeError) else error
         column = self.build_column(values, kind, errors.__setitem__)
         for row, code in enumerate(encoded_cells.indices.to_pylist() if errors else ()):
             if code in errors:

@@ -40,7 +40,7 @@ _HADOOP_CODECS = {".deflate", ".lz4", ".snappy"}
 _SPARK_MODES = {"fail": "FAILFAST", "null": "PERMISSIVE", "drop": "DROPMALFORMED"}
 _SWITCH = {"action": "store_const", "const": True}
 _LOADER_FLAGS: dict[str, dict[str, Any]] = {
-    "encoding": {"metavar": "NAME", "help": "text encoding, such as cp1250"},
+    "encoding": {"metavar": "NAME", "help": "text encoding, such as windows-1252 (default: utf-8)"},
     "quoting": {"choices": loading_options.QUOTING, "help": "how CSV escapes quotes"},
     "no_header": {**_SWITCH, "help": "the CSV files have no header row"},
     "header_line": {"type": positive, "metavar": "N", "help": "line number of the CSV header"},

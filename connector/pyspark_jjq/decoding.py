@@ -300,7 +300,7 @@ def _decode_batches(
         if key:
             arrays_by_name[DELETED] = arrays_by_name[DELETED].fill_null(False)
         # For each input record, this is the index of its decoded row, or null if the record was rejected.
-        rows = compute.index_in(compute.arange(0, len(batch)), decoded_batch.indices)
+        rows = compute.index_in(pa.arange(0, len(batch)), decoded_batch.indices)
         if decoded_batch.rejected:
             arrays_by_name = {name: column.take(rows) for name, column in arrays_by_name.items()}
         arrays_by_name |= {name: batch[name] for name in passed_names}

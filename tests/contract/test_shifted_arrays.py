@@ -1,4 +1,4 @@
-"""Arrays whose offsets do not start at 0. `test_minimum_versions.py` runs this with a pyarrow that writes them wrongly."""
+"""Arrays whose offsets do not start at 0. pyarrow has written them correctly since version 21."""
 
 import pyarrow as pa
 import pytest

@@ -142,11 +142,7 @@ def test_scan_checks_its_arguments_at_once(cities):
         cities.scan_polars(columns=["town"])
 
 
-@pytest.mark.parametrize("old_pyarrow", [False, True])
-def test_numbers_are_aligned_in_memory(store, monkeypatch, old_pyarrow):
-    if old_pyarrow:
-        monkeypatch.setattr("jjq.client.alignment.READ_OPTIONS", None)
-        monkeypatch.setattr("jjq.client.connection.READ_OPTIONS", None)
+def test_numbers_are_aligned_in_memory(store):
     topic = store.create_topic("numbers", schema={"id": int}, key="id", sync="none")
     topic.push_table(pa.table({"id": range(1000)}))
     for count in (1, 9, 100, 400, 900):

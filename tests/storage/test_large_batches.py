@@ -6,7 +6,6 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.columns.compute import arange
 from jjq.engine.read import PartitionRead, PartitionRequest
 from jjq.format.sealed import SealedReader
 
@@ -15,7 +14,7 @@ ROWS = 64_000  # about 14 MiB
 
 def fill(store, columns=("n", "text"), partitions=1, filled=1, width=200, **settings):
     count = ROWS * 200 // width
-    rows = pa.table([arange(0, count), pa.repeat("x" * width, count)], list(columns))
+    rows = pa.table([pa.arange(0, count), pa.repeat("x" * width, count)], list(columns))
     topic = store.create_topic("t", schema=rows.schema, compression="zstd", partitions=partitions, **settings)
     with store.stage() as stage:
         for partition in range(filled):
@@ -55,7 +54,7 @@ def test_consumers_decode_each_batch_once(store, decoded):
     while positions[0] < ROWS:
         for partition, at in enumerate(positions):
             batch = PartitionRead(PartitionRequest(topic, partition, at, max_rows=3000)).read()
-            assert batch["n"] == batch["_offset"] == arange(at, at + len(batch))
+            assert batch["n"] == batch["_offset"] == pa.arange(at, at + len(batch))
             positions[partition] += len(batch)
     assert decoded.call_count == 2
 

@@ -1,6 +1,6 @@
 """Lazy proxy for `pyarrow.compute`, which is slow to import and often unused.
 
-It also has substitutes for the functions that pyarrow 19 lacks.
+It also has a few searches and sorts that are built on it.
 """
 
 from __future__ import annotations
@@ -23,16 +23,6 @@ def __getattr__(name: str) -> Any:
     return function
 
 
-def arange(start: int, end: int) -> pa.Array:
-    """The int64 values `[start, end)`."""
-    if hasattr(pa, "arange"):
-        return pa.arange(start, end)
-    import pyarrow.compute
-
-    ones = pa.repeat(pa.scalar(1, pa.int64()), end - start)
-    return pyarrow.compute.cumulative_sum(ones, start=pa.scalar(start - 1, pa.int64()))
-
-
 def lower_bounds(sorted_values: pa.Array, values: pa.Array) -> pa.Array:
     """Return, for each value, the position of the first element of `sorted_values` that is not less than it.
 
@@ -42,7 +32,7 @@ def lower_bounds(sorted_values: pa.Array, values: pa.Array) -> pa.Array:
 
     if hasattr(pyarrow.compute, "search_sorted"):
         return pyarrow.compute.search_sorted(sorted_values, values)
-    # Older releases of pyarrow lack that function, so run a binary search for all values at once.
+    # pyarrow 21 lacks that function, so run a binary search for all values at once.
     positions = pa.repeat(pa.scalar(0, pa.uint64()), len(values))
     width = len(sorted_values)
     while width > 1:
@@ -80,11 +70,8 @@ def last_positions(slots: pa.Array) -> pa.Array:
     """The last position of each distinct value, in order of value. The values must be small, and not negative."""
     import pyarrow.compute
 
-    if hasattr(pyarrow.compute, "inverse_permutation"):
-        highest_slot = pyarrow.compute.max(slots).as_py() or 0
-        if highest_slot >= len(slots):  # the result has the input's length, and pyarrow 20 has no option for another
-            padding = pa.nulls(highest_slot + 1 - len(slots), pa.int32())
-            slots = pa.concat_arrays([slots.cast(pa.int32()), padding])
-        return pyarrow.compute.inverse_permutation(slots).drop_null()  # of equal indices, the last one wins
-    groups = pa.table({"slot": slots, "at": arange(0, len(slots))}).group_by("slot", use_threads=False)
-    return groups.aggregate([("at", "max")]).sort_by("slot")["at_max"].combine_chunks()
+    highest_slot = pyarrow.compute.max(slots).as_py() or 0
+    if highest_slot >= len(slots):  # the result has the input's length, and pyarrow 21 has no option for another
+        padding = pa.nulls(highest_slot + 1 - len(slots), pa.int32())
+        slots = pa.concat_arrays([slots.cast(pa.int32()), padding])
+    return pyarrow.compute.inverse_permutation(slots).drop_null()  # of equal indices, the last one wins

@@ -109,7 +109,7 @@ class Decoder:
         rules = key if isinstance(key, TableRules) else TableRules(key)
         size_limit = None if max_bytes is None else SizeLimit(values, max_bytes)
         rows = RowCollector(schema, rules, self._max_columns, self._converters, self._rescue, size_limit)
-        indices = pc.arange(0, len(values))
+        indices = pa.arange(0, len(values))
         if self._schema_finder is not None and topics is not None:
             rows.find_json_schemas = functools.partial(self._find_json_schemas, values, headers, topics, rows.warnings)
         topics = pa.nulls(len(values), pa.string()) if topics is None else topics

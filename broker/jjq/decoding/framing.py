@@ -48,5 +48,5 @@ def prepend_schema_ids(data: pa.Array, headers: pa.Array | None, name: str) -> p
     record_indices = pc.list_parent_indices(headers).filter(is_id)[::-1]
     ids = values.filter(is_id)[::-1].dictionary_encode()
     prefixes = pa.array(map(header_prefix, ids.dictionary.to_pylist()), pa.binary()).take(ids.indices)
-    prefixes = prefixes.take(pc.index_in(pc.arange(0, len(data)), record_indices))
+    prefixes = prefixes.take(pc.index_in(pa.arange(0, len(data)), record_indices))
     return pc.binary_join_element_wise(prefixes.fill_null(b""), data, b"")

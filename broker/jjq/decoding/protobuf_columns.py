@@ -406,7 +406,7 @@ def _convert_nullable(column: _Column, values: pa.Array) -> pa.Array:
         return column.convert(values)
     is_valid = values.is_valid()
     valid_values = _convert_children(column, values.filter(is_valid), pc.indices_nonzero(is_valid))
-    positions = pc.replace_with_mask(pa.nulls(len(values), pa.int64()), is_valid, pc.arange(0, len(valid_values)))
+    positions = pc.replace_with_mask(pa.nulls(len(values), pa.int64()), is_valid, pa.arange(0, len(valid_values)))
     return valid_values.take(positions)
 
 

@@ -22,7 +22,6 @@ from crc32c import crc32c as crc32c
 from jjq.base.checks import counted
 from jjq.format import flatbuffers
 from jjq.format.clipping import clip_buffers
-from jjq.format.shifted_arrays import normalise_offsets
 
 FIELD_KEY = b"jjq"
 NO_PRODUCER = (b"", 0)  # no producer ID or sequence number; see `jjq.directory.log.deduplication`
@@ -87,12 +86,11 @@ def stream_head(schema: pa.Schema) -> bytes:
 
 
 def compact_slice(batch: pa.RecordBatch) -> pa.RecordBatch:
-    """Copy a sliced batch if its message would be wrong or include unrelated data.
+    """Copy a sliced batch if its message would include unrelated data.
 
     For a slice with no strings in its lists, Arrow writes the strings of the entire parent column, so each batch could
     be as large as the table.
     """
-    batch = normalise_offsets(batch)
     size = pa.ipc.get_record_batch_size(batch)
     if size < _LOOSE_BYTES or size <= 1.25 * batch.nbytes:
         return batch

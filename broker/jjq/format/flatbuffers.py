@@ -1,7 +1,7 @@
 """Access to the fields of Arrow's flatbuffers that pyarrow does not expose.
 
 The layouts follow Message.fbs, File.fbs and Schema.fbs of the Arrow columnar format 1.5. pyarrow builds the
-flatbuffers, and scalars are read or patched here. The exception is a footer's metadata, which pyarrow 19 lacks.
+flatbuffers, and scalars are read or patched here.
 """
 
 from __future__ import annotations
@@ -176,40 +176,6 @@ def footer_blocks(footer: Any) -> tuple[int, int]:
         return vector + 4, int(_U32.unpack_from(footer, vector)[0])
     except (struct.error, IndexError) as error:
         raise NotAMessage(str(error)) from error
-
-
-def with_footer_metadata(footer: bytes | bytearray, metadata: dict[bytes, bytes]) -> bytes:
-    """Return a copy of an Arrow file's footer with custom metadata added.
-
-    Flatbuffer offsets only point forwards, so a new root table is written before the old bytes and points into them.
-    """
-    root = _deref(footer, 0)
-    version, *slots = (_slot(footer, root, index) for index in range(4))
-    # The root offset, a vtable of five fields, and the table at 20: version, three offsets, and the metadata's offset.
-    head = bytearray(struct.pack("<I7H2xi", 20, 14, 24, 4, 8, 12, 16, 20, 16))
-    head += struct.pack("<2s2x12xI", footer[version : version + 2] if version else b"", 4)
-    head += _U32.pack(len(metadata)) + bytes(4 * len(metadata))
-    vtable = len(head)
-    head += struct.pack("<4H", 8, 12, 4, 8)  # shared by the KeyValue tables
-
-    def set_pointer(position: int, target: int) -> None:
-        _U32.pack_into(head, position, target - position)
-
-    for number, pair in enumerate(metadata.items()):
-        table = len(head)
-        # The entries of the metadata vector start at byte 48.
-        set_pointer(48 + 4 * number, table)
-        head += struct.pack("<i8x", table - vtable)
-        for position, text in zip((table + 4, table + 8), pair, strict=True):
-            set_pointer(position, len(head))
-            head += _U32.pack(len(text)) + text + bytes(4 - len(text) % 4)  # at least one zero ends a string
-    head += bytes(-len(head) % 8)
-    # Point the new root's schema, dictionaries and record batches at those of the old footer.
-    for position, slot in zip((28, 32, 36), slots, strict=True):
-        if not slot:
-            raise NotAMessage("the footer lacks its schema or a list of blocks")
-        set_pointer(position, len(head) + _deref(footer, slot))
-    return bytes(head + footer)
 
 
 def footer_metadata(footer: bytes) -> dict[bytes, bytes]:

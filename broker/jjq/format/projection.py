@@ -7,7 +7,6 @@ from collections.abc import Sequence
 
 import pyarrow as pa
 
-from jjq.columns import compute as pc
 from jjq.columns.buffers import binary_array, integer_array
 from jjq.columns.evolution import convert_to_version
 from jjq.columns.schema import METADATA_TYPES
@@ -64,7 +63,7 @@ def project(
     for name in metadata:
         # Only snapshots store their offsets in a column.
         if name == "_offset" and name not in indexes:
-            columns.append(pc.arange(base_offset, base_offset + rows))
+            columns.append(pa.arange(base_offset, base_offset + rows))
         elif name == "_partition":
             columns.append(_repeat_value(log_slice.partition, pa.int32(), rows))
         elif name == "_topic":

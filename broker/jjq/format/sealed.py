@@ -218,7 +218,7 @@ def build_footer(
     """
     sink = pa.BufferOutputStream()
     empty_batch = pa.RecordBatch.from_arrays([pa.nulls(0, field.type) for field in schema], schema=schema)
-    with pa.ipc.new_file(sink, schema) as writer:
+    with pa.ipc.new_file(sink, schema, metadata=metadata) as writer:
         for _ in blocks:
             writer.write_batch(empty_batch)
     data = sink.getvalue().to_pybytes()
@@ -229,7 +229,7 @@ def build_footer(
         raise flatbuffers.NotAMessage("pyarrow wrote an unexpected number of blocks")
     for i, block in enumerate(blocks):
         struct.pack_into("<qi4xq", footer, position + i * flatbuffers.BLOCK_SIZE, *block)
-    return flatbuffers.with_footer_metadata(footer, metadata) if metadata else bytes(footer)
+    return bytes(footer)
 
 
 def unpack_summaries(text: bytes | None) -> list[fmt.SealedField]:

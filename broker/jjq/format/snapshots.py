@@ -52,10 +52,10 @@ class SnapshotWriter:
         self._offsets.append(batch.column("_offset")[0].as_py())
         self._rows.append(first_row)
         hashes = pa.array(map(crc32c, batch.column("_key").fill_null(b"").to_pylist()), pa.uint64())
-        rows = pc.arange(first_row, first_row + len(batch)).cast(pa.uint64())
+        rows = pa.arange(first_row, first_row + len(batch)).cast(pa.uint64())
         self._entries.add(pc.bit_wise_or(pc.shift_left(hashes, pa.scalar(32, pa.uint64())), rows))
         # A copy, because Arrow pads a slice with the bytes that follow it, which may be those of a deleted row.
-        self.file.write(batch.take(pc.arange(0, len(batch))))
+        self.file.write(batch.take(pa.arange(0, len(batch))))
 
     def finish(self) -> None:
         """Writes the key index after the batches, and then the footer, which locates the batches and index pages."""

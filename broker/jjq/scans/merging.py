@@ -239,7 +239,7 @@ def _erase_deletes(topic: TopicState, rows: pa.RecordBatch) -> pa.RecordBatch:
         return latest.without_deletes(topic, rows)
     if not (is_deleted := rows.column(DELETED)).true_count:
         return rows
-    live_indexes = pc.if_else(is_deleted, pa.scalar(None, pa.int64()), pc.arange(0, len(rows)))
+    live_indexes = pc.if_else(is_deleted, pa.scalar(None, pa.int64()), pa.arange(0, len(rows)))
     retained_names = ("_timestamp", "_offset", DELETED, topic.config.sequence_by)
     columns = {
         name: column if name in retained_names else column.take(live_indexes)

@@ -7,7 +7,7 @@ from typing import BinaryIO, NamedTuple
 
 import pyarrow as pa
 
-from jjq.format.codec import crc32c
+from jjq.format.codec import compact_slice, crc32c
 from jjq.storage.disk_cache import DISK
 
 _CHUNK_BYTES = 256 << 10  # on disk, a chunk is read and verified as a unit
@@ -64,8 +64,7 @@ class SpilledRows:
 
     def _write(self, file: BinaryIO, source: RowChunk) -> None:
         for row in range(0, source.end_row, self._chunk_rows):
-            # A copy, because older versions of pyarrow write some slices wrongly; see `shifted_arrays`.
-            data = pa.concat_batches([source.slice(row, self._chunk_rows), source.rows[:0]]).serialize()
+            data = compact_slice(source.slice(row, self._chunk_rows)).serialize()
             self._messages.append(_Message(file.tell(), len(data), crc32c(data)))
             file.write(data)
 

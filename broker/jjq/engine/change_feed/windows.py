@@ -95,7 +95,7 @@ class Window:
         keys, offsets, *sequence = changes.columns
         slots = keys.dictionary_encode().indices.cast(pa.int64())
         order = pc.array_sort_indices(slots).cast(pa.int64())  # stable, so each key's changes stay in order
-        positions = pc.arange(0, len(order))
+        positions = pa.arange(0, len(order))
         if sequence:
             positions = pc.cumulative_max(pc.if_else(running_winners(slots, sequence[0], order), positions, 0))
         later_rows = order[1:]

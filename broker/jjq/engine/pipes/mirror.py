@@ -322,7 +322,7 @@ def without_placeholders(decoded: DecodedBatch, placeholder: Placeholder) -> Dec
         else:
             rows = placeholder.rows_in(column)
         if rows:
-            has_placeholder = pc.is_in(pc.arange(0, len(column)), pa.array(rows, pa.int64()))
+            has_placeholder = pc.is_in(pa.arange(0, len(column)), pa.array(rows, pa.int64()))
             decoded = decoded.filter_rows(
                 pc.invert(has_placeholder),
                 f"column {name!r} has Debezium's placeholder for an unchanged value; to keep the stored value, alter "

@@ -48,7 +48,7 @@ def letter_header(headers: pa.Array, name: str) -> pa.Array:
     if len(rows) > len(pairs):  # entries under a null list have parent indices but are not flattened
         rows = rows.filter(headers.is_valid().take(rows))
     is_named = pc.equal(pairs.field("key"), PREFIX + name)
-    positions = pc.index_in(pc.arange(0, len(headers)), rows.filter(is_named))
+    positions = pc.index_in(pa.arange(0, len(headers)), rows.filter(is_named))
     return pairs.field("value").filter(is_named).take(positions)
 
 
@@ -65,5 +65,5 @@ def erase_reasons(headers: pa.Array, rows: pa.Array) -> pa.Array:
     ]
     candidates = pa.concat_arrays([headers, headers_array(changed_headers)])
     return candidates.take(
-        pc.replace_with_mask(pc.arange(0, len(headers)), rows, pc.arange(len(headers), len(candidates)))
+        pc.replace_with_mask(pa.arange(0, len(headers)), rows, pa.arange(len(headers), len(candidates)))
     )

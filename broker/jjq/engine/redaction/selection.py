@@ -143,7 +143,7 @@ class RedactionSelection:
 
         It builds new buffers even if no row is marked, because the old ones may have later rows' values as padding.
         """
-        indices = pc.if_else(rows, None, pc.arange(0, len(batch)))
+        indices = pc.if_else(rows, None, pa.arange(0, len(batch)))
         columns = [self._erase_in_column(batch[name], (name,), indices) for name in batch.schema.names]
         return pa.RecordBatch.from_arrays(columns, schema=batch.schema)
 
@@ -153,7 +153,7 @@ class RedactionSelection:
             if path != ("_headers",) or self.is_everything or not indices.null_count:
                 return column.take(indices)
             candidates = pa.concat_arrays([column, keep_own_headers(column)[0]])
-            return candidates.take(pc.coalesce(indices, pc.arange(len(column), len(candidates))))
+            return candidates.take(pc.coalesce(indices, pa.arange(len(column), len(candidates))))
         if not (pa.types.is_struct(column.type) and any(other[: len(path)] == path for other in self._paths)):
             return column
         fields = list(column.type)

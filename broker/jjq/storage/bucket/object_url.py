@@ -111,10 +111,7 @@ def connect(url: str) -> tuple[Any, str]:
         elif "region" not in settings:
             with S3_LOCK:
                 settings["region"] = fs.resolve_s3_region(url_parts.netloc)
-        if _pyarrow_version() >= 21:
-            settings["allow_delayed_open"] = True  # uploads a small object in one request instead of three
-        elif "tls_ca_file_path" in settings:
-            raise _needs_newer_pyarrow("the option tls_ca_file_path")
+        settings["allow_delayed_open"] = True  # uploads a small object in one request instead of three
         with S3_LOCK.exclusive():
             return fs.S3FileSystem(**settings), url_parts.netloc + unquote(url_parts.path)
     if url_parts.scheme in ("abfs", "abfss"):
@@ -139,8 +136,6 @@ def connect_below(url: str, region: str, directory: str) -> Any | None:
 def _connect_azure(url_parts: SplitResult, options: dict[str, str]) -> tuple[Any, str]:
     from pyarrow import fs
 
-    if _pyarrow_version() < 21:
-        raise _needs_newer_pyarrow("Azure storage")
     location = f"{url_parts.scheme}://{url_parts.netloc}{url_parts.path}"
     if host := _AZURE_HOST.fullmatch(url_parts.netloc.lower()):
         # pyarrow understands `container@account` only with the public cloud's dfs host, so the real hosts are options.
@@ -160,16 +155,6 @@ def _connect_azure(url_parts: SplitResult, options: dict[str, str]) -> tuple[Any
     if name == "sas_token":  # pyarrow appends it to the account's URL, and Azure's tools print it without the "?"
         value = f"?{value.lstrip('?')}"
     return fs.AzureFileSystem(**settings, **{name: value}), path
-
-
-def _pyarrow_version() -> int:
-    import pyarrow as pa
-
-    return int(pa.__version__.partition(".")[0])
-
-
-def _needs_newer_pyarrow(feature: str) -> InvalidArgument:
-    return InvalidArgument(f"{feature} needs pyarrow 21 or later, not {_pyarrow_version()}; upgrade pyarrow")
 
 
 def _s3_settings_with_endpoint(options: dict[str, str]) -> dict[str, Any]:

@@ -63,7 +63,7 @@ class CopiedRows:
         self, source: ExportSource, ranges: RangesByPartition, sorted_hashes: pa.Array
     ) -> pa.Array:
         """Return for each record in the ranges how many equal ones precede it in its partition."""
-        ranks = pc.subtract(pc.arange(0, len(sorted_hashes)), pc.index_in(sorted_hashes, sorted_hashes))
+        ranks = pc.subtract(pa.arange(0, len(sorted_hashes)), pc.index_in(sorted_hashes, sorted_hashes))
         prefixes = {partition: [range(offsets.start)] for partition, (offsets,) in ranges.items() if offsets.start}
         if not prefixes:
             return ranks

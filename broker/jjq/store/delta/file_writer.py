@@ -89,7 +89,7 @@ class DataFileWriter:
                 values.update(checked_values(self._partition_column, chunk[self._partition_column]))
                 if len(values) > _MAX_VALUES:
                     raise unusable_column_error(self._partition_column, f"more than {_MAX_VALUES:,} values")
-                numbered_rows = pa.table({"value": chunk[self._partition_column], "row": pc.arange(0, len(chunk))})
+                numbered_rows = pa.table({"value": chunk[self._partition_column], "row": pa.arange(0, len(chunk))})
                 groups = numbered_rows.group_by("value", use_threads=False).aggregate([("row", "list")])
                 write_group = partial(self._write_group, self._partition_column, chunk)
                 for group_files in pool.map(write_group, groups["row_list"]):

@@ -186,6 +186,6 @@ def _without_late_records(copy: TableCopy, records: pa.RecordBatch, sequence_by:
     """Keeps the new records that beat both the other new records and the copy's, in their order."""
     earlier_batches = copy.find_with_erased(HashedKeys(records["_key"].unique()), ["_key", sequence_by])
     rivals = [(batch["_key"], pa.nulls(len(batch), pa.int64()), batch[sequence_by]) for batch in earlier_batches]
-    rivals.append((records["_key"], pc.arange(0, len(records)), records[sequence_by]))
+    rivals.append((records["_key"], pa.arange(0, len(records)), records[sequence_by]))
     _, row_numbers, _ = latest.deduplicate_changes(rivals)
     return records.take(row_numbers.drop_null().sort())

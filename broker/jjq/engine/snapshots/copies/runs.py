@@ -146,7 +146,7 @@ class KeyRun:
 
 def _index_entries(records: pa.RecordBatch, first_row: int) -> pa.Array:
     hashes = _uint64_array(map(crc32c, records["_key"].to_pylist()))
-    row_numbers = pc.arange(first_row, first_row + len(records)).view(pa.uint64())
+    row_numbers = pa.arange(first_row, first_row + len(records)).view(pa.uint64())
     return pc.bit_wise_or(pc.shift_left(hashes, _uint64_scalar(_ROW_BITS)), row_numbers)
 
 

@@ -102,7 +102,7 @@ class TableCopy:
         candidates = pa.Table.from_batches(batches)
         first_matches = pc.index_in(keys.keys, candidates["_key"]).drop_null()
         if len(first_matches) < len(candidates):
-            candidates = candidates.filter(pc.is_in(pc.arange(0, len(candidates)), first_matches))
+            candidates = candidates.filter(pc.is_in(pa.arange(0, len(candidates)), first_matches))
         return list(candidates.combine_chunks().to_batches())
 
     def find_with_erased(self, keys: HashedKeys, names: Sequence[str]) -> list[pa.RecordBatch]:

@@ -106,9 +106,14 @@ def test_full_temporary_directory_is_an_error_and_loses_nothing(store, topic, mo
     assert (store.maintain().snapshots, topic.table()["id"].to_pylist()) == (1, list(range(50)))
 
 
-def test_process_without_a_temporary_directory_uses_memory(topic, monkeypatch, tmp_path):
-    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "missing"))
-    assert topic.table()["id"].to_pylist() == list(range(50))
+def test_missing_temporary_directory_is_an_error_and_changes_nothing(store, topic, monkeypatch, tmp_path):
+    with monkeypatch.context() as patch:
+        patch.setattr(tempfile, "tempdir", str(tmp_path / "missing"))
+        with pytest.raises(jjq.StoreError, match="TMPDIR"):
+            topic.table()
+        with pytest.raises(jjq.StoreError, match="TMPDIR"):
+            store.overwrite_topic("t", pa.table({"id": range(25, 75)}))
+    assert topic.read().read_all()["id"].to_pylist() == list(range(50))
 
 
 @pytest.mark.parametrize(("records", "releases"), [(1, 0), (50, 1)])

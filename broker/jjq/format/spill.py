@@ -6,15 +6,14 @@ Grouping by hash brings equal keys together, and grouping by range sorts numbers
 from __future__ import annotations
 
 import errno
-import io
 import itertools
-import logging
 import mmap
 import os
 import tempfile
 import weakref
 from array import array
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager
 from typing import IO
 
 import pyarrow as pa
@@ -28,7 +27,6 @@ ROUND_BYTES = 4 << 20  # hash tables and sorts of this size mostly stay in the p
 _BITS = 8
 GROUPS = 1 << _BITS
 _GOLDEN_RATIO = 0x9E3779B97F4A7C15  # multiplying by it spreads regular values over the high bits
-_log = logging.getLogger("jjq.topic")
 
 
 def group_by_hash(keys: pa.Array) -> pa.Array:
@@ -103,7 +101,7 @@ class Spill:
     def _read(self, groups: range) -> Iterator[pa.RecordBatch]:
         for position, length, crc in itertools.chain.from_iterable(self._extents.get(group, ()) for group in groups):
             assert self._file is not None
-            with files.translate_errors("read a temporary file in TMPDIR,", str(tempfile.tempdir)):
+            with _translate_errors("read"):
                 self._file.seek(position)
                 if crc32c(data := self._file.read(length)) != crc:
                     raise OSError(errno.EIO, os.strerror(errno.EIO))
@@ -121,11 +119,8 @@ class Spill:
             for group in self._extents:
                 positions[group] = file.tell()
                 _write(file, convert(pa.Table.from_batches(self.read_group(group))).serialize())
-            if isinstance(file, io.BytesIO):
-                data = pa.py_buffer(file.getvalue())
-            else:
-                with files.translate_errors("read a temporary file in TMPDIR,", str(tempfile.tempdir)):
-                    data = pa.py_buffer(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
+            with _translate_errors("read"):
+                data = pa.py_buffer(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
         return {group: pa.ipc.read_record_batch(data[start:], self._schema) for group, start in positions.items()}
 
     def read_groups(self, *others: Spill) -> Iterator[list[Iterator[pa.RecordBatch]]]:
@@ -167,14 +162,16 @@ class SortedNumbers:
 
 
 def _write(file: IO[bytes], data: pa.Buffer) -> None:
-    with files.translate_errors("write a temporary file in TMPDIR,", str(tempfile.tempdir)):
+    with _translate_errors("write"):
         while len(data):
             data = data[file.write(data) :]
 
 
 def _temporary_file() -> IO[bytes]:
-    try:
+    with _translate_errors("create"):
         return tempfile.TemporaryFile(buffering=0)
-    except OSError as error:
-        _log.warning("using memory in place of a temporary file (%s); set TMPDIR to a writable directory", error)
-        return io.BytesIO()
+
+
+def _translate_errors(verb: str) -> AbstractContextManager[None]:
+    directory = tempfile.tempdir or "which must be a writable directory"  # unset if Python has found none
+    return files.translate_errors(f"{verb} a temporary file in TMPDIR,", directory)

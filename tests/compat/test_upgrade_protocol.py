@@ -42,7 +42,7 @@ def prepare(store):
         "create": lambda: store.create_topic("u"),
         "pop": lambda: subscriber.pop(),
         "receive": lambda: channel.receive(),
-        "worker": lambda: channel.work(print),
+        "worker": lambda: channel.run(print),
     }
 
 def errors_of(calls):

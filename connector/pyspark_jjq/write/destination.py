@@ -242,7 +242,7 @@ class Destination(abc.ABC):
         some_have_keys = any(column.null_count < len(batch) for column in self._routing_columns(batch))
         if some_have_keys or topic.key:
             return {"default_partition": task}
-        return {"partition": task % topic.partitions}  # a broker of 0.2 has only one default for a stage
+        return {"partition": task % topic.partitions}
 
     @abc.abstractmethod
     def _routing_columns(self, batch: pa.RecordBatch) -> list[pa.Array]:

@@ -32,7 +32,7 @@ def resolve(context: Context, request: CommitRequest, draft: str | None = None) 
     topic = context.catalog.topic(name)
     if topic is None and draft is not None:
         topic = context.catalog.topic(draft)
-    if topic is None or _writer_exists(context, requested_writer):  # an older broker stores the name as it is
+    if topic is None or _writer_exists(context, requested_writer):  # earlier releases stored the name as it is
         return request
     writer = _table_writer(app, topic)
     if _is_stored_under_app(context, app, batch, topic, name=name, has_rows=bool(request.staged or draft)):

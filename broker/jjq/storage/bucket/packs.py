@@ -1,7 +1,7 @@
 """Packs: objects that hold several small sealed files of one topic, end to end.
 
 Each file is a *member*, with its own row in `uploads` under the key `OBJECT#PARTITION:START+LENGTH`. Its ID encodes
-its pack and its start, so a staged file's description needs no further field and older clients can pass it on.
+its pack and its start, so a staged file's description needs no further field.
 """
 
 from __future__ import annotations

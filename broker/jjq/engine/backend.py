@@ -165,7 +165,7 @@ class Engine(Backend):
         drafts.fill(self.context, open_topic, draft_id, source_id, contents, source_end_offsets)
 
     def revert_topic(self, store: Any, name: str, force: bool, authorize: Callable[[TopicRow], object] = bool) -> Topic:
-        return open_topic(self.context, reverts.revert(self.context, open_topic, store, name, force, authorize))
+        return open_topic(self.context, reverts.revert(self.context, open_topic, name, force, authorize))
 
     def erase_replaced(self, name: str) -> bool:
         if not (was_erased := hidden_topics.erase(self.context, name)):

@@ -42,7 +42,6 @@ class RecordScan(NamedTuple):
     reads_current_rows: bool = False
     progress: Progress = no_progress
     tasks: Sequence[Divided] | None = None  # some slices from `plan`, to which reads are limited
-    start_offsets: Mapping[int, int] = {}  # for the partitions that are not read from their beginning
     skips_loss: bool = False
 
     @classmethod
@@ -67,7 +66,6 @@ class RecordScan(NamedTuple):
             metadata=metadata,
             current=self.reads_current_rows,
             with_base=True,
-            starts=self.start_offsets,
             ends=self.end_positions,
         )
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import logging
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -22,7 +22,7 @@ from jjq.format.key_sets import KEY, KeySet
 from jjq.format.spill import SortedNumbers
 from jjq.history.swap_record import BackdatedRange
 from jjq.history.versions import Change
-from jjq.model import LogPosition, StagedFile, TableRead, TopicRow
+from jjq.model import LogPosition, StagedFile, TableRead
 from jjq.plans.copies import COPIED_METADATA, RecordScan, stage_records
 from jjq.plans.corrections import Correction
 from jjq.plans.gaps import advising_a_copy
@@ -47,12 +47,10 @@ _log = logging.getLogger("jjq.topic")
 class Restore:
     """Restores the state that `source`, the topic itself or one that it replaced, had at `end_offsets`."""
 
-    def __init__(self, correction: Correction, time: Any, version: Any = None, *, is_revert: bool = False) -> None:
-        """Locates the earlier state. A revert undoes a load even if older records have expired since."""
+    def __init__(self, correction: Correction, time: Any, version: Any = None) -> None:
         self._store = correction.store
         self._topic = correction.topic
         self._point = correction.point
-        self._operation = "revert" if is_revert else "restore"
         self._target = _parse_target(self._topic, time, version)
         self._removed_count: int | None = None  # the rows that `run` removes, unless it replaces all
         past_state = self._locate_target()
@@ -62,7 +60,7 @@ class Restore:
         self._config = self._earlier_config()
         if isinstance(self._target, At):
             _check_time(self._topic, past_state, self._target.us)
-        elif isinstance(self._target, ReadPoint) and not is_revert:
+        elif isinstance(self._target, ReadPoint):
             warn_of_unknown_trim(self.source, self._target)
 
     def _locate_target(self) -> PastTable[Topic]:
@@ -91,22 +89,14 @@ class Restore:
             partition: LogPosition(snapshots[partition].end if partition in snapshots else 0, lineage)
             for partition, (_, lineage) in self._end_positions.items()
         }
-        records = RecordScan(self.source, end_positions, skips_loss=self._reverts_incomplete_base)
+        records = RecordScan(self.source, end_positions)
         return sum(snapshot.rows for snapshot in snapshots.values()) - sum(map(len, records.read(())))
-
-    @functools.cached_property
-    def _reverts_incomplete_base(self) -> bool:
-        """Whether a revert copies a base that lacks lost records. The copy has no way to report those."""
-        snapshots = self.source._base_snapshots().values() if self._operation == "revert" else ()
-        return any(snapshot.intact_from > snapshot.start for snapshot in snapshots)
 
     @functools.cached_property
     def forgotten_state_warning(self) -> str:
         """A warning about lost records or deletes that the restored copy would not remember, or an empty string."""
         source = self.source
-        subject = f"a {self._operation} of topic {self._topic.name!r} forgets"
-        if self._reverts_incomplete_base:
-            return f"{subject} that records from before its history were lost, so reads no longer report that"
+        subject = f"a restore of topic {self._topic.name!r} forgets"
         if self.forgotten_deletes:
             return (
                 f"{subject} {counted(self.forgotten_deletes, 'delete')} from before its history, so a late change with "
@@ -118,7 +108,7 @@ class Restore:
                 return (
                     f"{subject} that its oldest records were removed, so reads no longer report that keys are missing"
                 )
-        if self._operation == "restore" and self._topic.key and not source.key:
+        if self._topic.key and not source.key:
             return (
                 f"{subject} its key, which that version did not have, so an insert is no longer an upsert; add it again"
             )
@@ -129,47 +119,29 @@ class Restore:
         if self.changes_nothing:
             return
         check_may_change(self._topic)
-        self.warn_of_forgotten_state()
+        if self.forgotten_state_warning:
+            _log.warning("%s", self.forgotten_state_warning)
         store = self._store
         files = list[StagedFile]()
         plan = self._begin_swap() if self.replaces_topic else ChangeRows(self._point)
         with plan.aborting(store, files), advising_a_copy():
             if isinstance(plan, Swap):
-                self.copy_to(plan.draft, files, progress)
+                self._copy_to(plan.draft, files, progress)
             else:
                 stage_records(store.stage, self._topic, self._reversed_changes(progress), files)
             if isinstance(self._target, int):
                 self._locate_target()  # records may have expired before they were copied
-            replace(plan, change=Change(self._operation, self._removed_count)).commit(store, files)
+            replace(plan, change=Change("restore", self._removed_count)).commit(store, files)
         if limits := self.shortened_retention:
             _log.warning("the restore of topic %r lowered %s; `jjq topic alter` changes that", self._topic.name, limits)
 
-    def warn_of_forgotten_state(self) -> None:
-        if self.forgotten_state_warning:
-            _log.warning("%s", self.forgotten_state_warning)
-
-    def copy_to(
-        self,
-        draft: str,
-        files: list[StagedFile],
-        progress: Progress = no_progress,
-        *,
-        split: Callable[[RecordScan], Iterable[RecordScan]] = lambda records: [records],
-    ) -> Change:
-        """Copy the earlier state's records to a draft, and return the label for the restored version.
-
-        Files that still need a commit are added to `files`. `split` divides the records into ranges, which are copied
-        in turn.
-        """
+    def _copy_to(self, draft: str, files: list[StagedFile], progress: Progress) -> None:
+        """Copy the earlier state's records to a draft. Files that still need a commit are added to `files`."""
         if self.source is self._topic:
             self._removed_count = sum(self._point.ends.values()) - sum(self.end_offsets.values())
-        records = RecordScan(
-            self.source, self._end_positions, False, progress, skips_loss=self._reverts_incomplete_base
-        )
-        for record_range in split(records):
-            copy_records(self._store, draft, record_range, files, keeps_age=self._operation == "revert")
+        records = RecordScan(self.source, self._end_positions, False, progress)
+        copy_records(self._store, draft, records, files, keeps_age=False)
         self._record_backdated(draft)
-        return Change(self._operation, self._removed_count)
 
     def _record_backdated(self, draft: str) -> None:
         """Tells the draft which of the copied rows are backdated."""
@@ -190,8 +162,6 @@ class Restore:
         source = self.source
         if source is topic:
             return topic.config
-        if self._operation == "revert":  # as if the source itself had returned
-            return TopicConfig.from_dict(source.row.config | raised_limits(topic.row, source.row))
         has_other_structure = (source.schema is None) != (topic.schema is None) or any(
             getattr(source.config, name) != getattr(topic.config, name) for name in _STRUCTURAL_SETTINGS
         )
@@ -208,7 +178,7 @@ class Restore:
         """Describes the limits that the restore lowers, if there are any."""
         return describe_lowered_limits(self._topic.config, self._config)
 
-    def definition(self) -> tuple[str, pa.Schema | None, dict[str, Any]]:
+    def _definition(self) -> tuple[str, pa.Schema | None, dict[str, Any]]:
         """Returns the mode, columns and settings of a draft for the earlier state."""
         topic = self._topic
         source = self.source
@@ -222,7 +192,7 @@ class Restore:
         return mode, schema, settings
 
     def _begin_swap(self) -> Swap:
-        mode, schema, settings = self.definition()
+        mode, schema, settings = self._definition()
         partitions = self.source.partitions
         return Swap.begin(
             self._store, self._topic.name, mode, self._point, schema=schema, partitions=partitions, **settings
@@ -272,21 +242,6 @@ class Restore:
             for rows in restored_keys.select(read_changes(topic.key, [KEY], latest_by_key=True), is_member=False):
                 self._removed_count += len(rows)
                 yield rows.append_column(DELETED, pa.repeat(True, len(rows)))
-
-
-def raised_limits(current_topic: TopicRow, replaced_topic: TopicRow) -> dict[str, int | None]:
-    """The limits that only `alter_topic` has raised or removed since the replacement. A revert keeps them."""
-    return {
-        name: current_topic.config.get(name)
-        for name in RETENTION_LIMITS
-        if (current_topic.config.get(name) or math.inf) > (replaced_topic.config.get(name) or math.inf)
-        and not current_topic.swap.has_changed(name, _replaced_at(replaced_topic))
-    }
-
-
-def _replaced_at(topic: TopicRow) -> int:
-    periods = topic.swap.current_during
-    return periods[-1][1] if periods else 0
 
 
 def describe_lowered_limits(old_config: TopicConfig, new_config: TopicConfig) -> str:

@@ -14,7 +14,7 @@ from jjq.base.checks import counted
 from jjq.base.clock import format_iso
 from jjq.config import EMPTIED
 from jjq.errors import DataLoss, Hint
-from jjq.history.reverted_topics import RevertedTopic
+from jjq.history.reverted_topics import ORIGINAL_STARTS, RevertedTopic
 from jjq.history.versions import UNKNOWN, EarlierNameUse
 from jjq.model import PartitionOffsets, TableSnapshot, TopicRow
 from jjq.scans.source import TableSource
@@ -28,7 +28,7 @@ _EVERY_CHANGE_ADVICE = (
 
 def emptied_at(row: TopicRow, partition: int) -> int:
     """The offset at which a partition's table started anew, or 0."""
-    offsets = (row.config.get(EMPTIED) or {}).get("offsets", initial_start_offsets(row))
+    offsets = (row.config.get(EMPTIED) or {}).get("offsets", original_start_offsets(row))
     return int(offsets[partition]) if partition < len(offsets) else 0
 
 
@@ -37,9 +37,15 @@ def initial_start_offsets(row: TopicRow) -> Sequence[int]:
     return continuation.starts if (continuation := row.swap.continuation) else ()
 
 
+def original_start_offsets(row: TopicRow) -> Sequence[int]:
+    """Like `initial_start_offsets`, but a revert's copy counts the records that its original had lost as its own."""
+    return row.config.get(ORIGINAL_STARTS) or initial_start_offsets(row)
+
+
 def numbered_from(row: TopicRow) -> Sequence[int]:
     """Returns the first offsets of a topic that replaced all rows of one with stable offsets. Others give none."""
-    return continuation.starts if (continuation := row.swap.continuation) and not continuation.first_removed else ()
+    continuation = row.swap.continuation
+    return original_start_offsets(row) if continuation and not continuation.first_removed else ()
 
 
 def visible_from(row: TopicRow) -> int:
@@ -78,7 +84,7 @@ def check_bases(topic: TopicState, snapshots: Sequence[TableSnapshot], start: An
 
 
 def _check_copied_base(topic: TopicState, start: Any, end: Any) -> None:
-    """Raises DataLoss if `start` or `end` is a time within a base snapshot that a revert has copied as records."""
+    """Raises DataLoss if `start` or `end` is a time within a base snapshot that a revert by 0.17.0 copied as records."""
     base_until = topic.row.swap.base_until
     if not base_until:
         return
@@ -264,7 +270,7 @@ def check_history(
     end_positions = parse_for(end, topic.partitions, "end", now)
     emptying = topic.row.config.get(EMPTIED) or {
         "at": _reverted_topic_emptied_at(topic.row),
-        "offsets": initial_start_offsets(topic.row),
+        "offsets": original_start_offsets(topic.row),
     }
     for bounds in offsets:
         start_position = start_positions.get(bounds.partition, Edge.EARLIEST)

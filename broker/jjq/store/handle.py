@@ -386,12 +386,12 @@ class Store(AsyncClosing, HidesInternals):
         return self._open(write=True).swap_topic(name, expected, batch)
 
     def revert_topic(self, name: str, *, force: bool = False) -> Topic:
-        """Swaps a topic with the one that it replaced. A second call undoes that.
+        """Replaces a topic with a copy of the one that it replaced. A second call undoes that.
 
-        If the last overwrite of a topic without a key only appended, it is replaced by a copy of its earlier records.
-        So is a marked topic, whose offsets never go back.
+        If the last overwrite of a topic without a key only appended, the copy has its earlier records instead.
+        The copy's offsets follow the present end. It reuses the sealed segments, and writes any bases again.
         Raises TopicNotFound if none is kept, TopicInUse, or, without `force`, CommitConflict if the topic has gained
-        records since it was swapped in, or if a copy would forget deletes or missing keys.
+        records since it was swapped in.
         """
         backend = self._open(write=True)
         old_config = None

@@ -34,7 +34,6 @@ _MIN_GAP = 1000
 def revert(
     context: Context,
     open_topic: OpenTopic,
-    _store: object,
     name: str,
     force: bool,
     authorize: Callable[[TopicRow], object] = bool,

@@ -57,12 +57,10 @@ from jjq.errors import (
     JjqError,
     TopicDeleted,
     TopicExists,
-    TopicNotFound,
 )
 from jjq.format import kafka_routing
 from jjq.history.continuation import CORRECT, successor_id
 from jjq.history.swap_record import SwapRecord
-from jjq.history.versions import Change
 from jjq.model import (
     EPHEMERAL,
     SWAP,
@@ -91,12 +89,11 @@ def draft(
     settings: Mapping[str, Any],
     *,
     pipes: Collection[str] = (),
-    gap: int = 0,
 ) -> TopicRow:
     """Creates a hidden topic that can later take the name `name`. See `Store.draft_topic`.
 
     `pipes` has the IDs of pipes that may use the present topic, and that keep the draft from expiring. A replacement
-    starts `gap` offsets after the present topic's end offsets.
+    starts at the present topic's end offsets.
     """
     old_topic = context.catalog.topic(name)
     defaults = None
@@ -147,7 +144,7 @@ def draft(
             "copy_earlier_schemas", durable=True, old=old_topic.id, new=draft_row.id, version=version
         )
     if old_topic and mode != CORRECT and (end_offsets := used_end_offsets(old_topic, offsets)):
-        return start_at(context, draft_row, [end + gap for end in end_offsets])
+        return start_at(context, draft_row, end_offsets)
     return draft_row
 
 
@@ -341,19 +338,6 @@ def _discarding_on_error(context: Context, draft_row: TopicRow) -> Iterator[None
             with contextlib.suppress(JjqError):  # maintenance removes an abandoned draft
                 topics.delete(context, draft_row)
         raise
-
-
-def swap_back(context: Context, name: str, check: Callable[[Statements, TopicRow, TopicRow | None], None]) -> TopicRow:
-    """Gives the replaced topic its name back. `check` gets that topic and the current one, both locked, and may raise."""
-    hidden_name = replaced_name(name)
-
-    def plan(tx: Statements, topics_by_name: Mapping[str, TopicRow], _: OffsetsOf) -> dict[str, str]:
-        if hidden_name not in topics_by_name:
-            raise TopicNotFound(f"there is no earlier topic {name!r} to revert to; a replaced topic is kept for a day")
-        check(tx, topics_by_name[hidden_name], topics_by_name.get(name))
-        return {hidden_name: name, name: hidden_name}
-
-    return _move(context, [name, hidden_name], plan, label=VersionLabel(Change("revert")))[name]
 
 
 def rename(context: Context, name: str, new_name: str) -> TopicRow:

@@ -51,7 +51,6 @@ from jjq.history.versions import Version, WriteDetails, check_statement_id
 from jjq.model import (
     PartitionOffsets,
     Position,
-    PositionRange,
     Positions,
     Record,
     SegmentInfo,
@@ -92,7 +91,7 @@ class Topic(HidesInternals, TableSource, PushTarget):
     _internal = frozenset({
         "catch_up", "catch_up_with", "check_metadata", "check_partition", "check_partitions",
         "check_producer_timestamps", "check_records", "check_size", "choose", "deletion", "directory", "most_at_once",
-        "plain", "past_state", "plan_read", "push_chosen", "read_table", "reader", "refresh_before_rounding",
+        "plain", "past_state", "plan_read", "read_table", "reader", "refresh_before_rounding",
         "retry_schema", "row", "select", "sized_snapshots", "snapshot_outlines", "stamps", "table_snapshots",
         "uses_snapshots", "pinned", "set_following",
         "refresh_for_write", "stay", "successor_row", "begin_copy",
@@ -227,21 +226,6 @@ class Topic(HidesInternals, TableSource, PushTarget):
                 hint=add_key_hint(self.name),
             )
         return {**row_keys.as_row(self, key), DELETED: True}, None
-
-    def push_chosen(
-        self,
-        place: int,
-        among: int,
-        values: Sequence[Any],
-        *,
-        keys: Sequence[bytes | None] | None,
-        headers: list[Any] | None,
-        timestamps: Sequence[Timestamp] | None,
-    ) -> PositionRange:
-        """Appends records routed by `choose`. Raises MorePartitions, without appending, if that routing is stale."""
-        return append.append_one(
-            self, self._log, place, among, append.build_request(self, values, keys, headers, timestamps)
-        )
 
     def push_file(
         self,

@@ -107,7 +107,7 @@ class Store(AsyncClosing, HidesInternals):
     """
 
     _internal = frozenset({
-        "backend", "begin_maintenance", "boot_id", "check_open", "context", "engine", "hot", "partition_dir", "segment_files",
+        "backend", "begin_maintenance", "boot_id", "check_open", "context", "engine", "hot",
     })  # fmt: skip
     url: str  # remote stores only
     _closing = False  # set before the producers are closed, so that no new one is created
@@ -1128,15 +1128,6 @@ class Store(AsyncClosing, HidesInternals):
     @property
     def boot_id(self) -> str:
         return self.context.boot_id
-
-    def partition_dir(self, topic_id: str, partition: int) -> Path:
-        return self.context.storage.partition_dir(topic_id, partition)
-
-    def segment_files(self, topic_id: str, partition: int, segment: str) -> list[str]:
-        """Every file that a segment may have, relative to the store."""
-        from jjq.catalog.garbage import SUFFIXES, partition_key
-
-        return [f"{partition_key(topic_id, partition)}/{segment}{suffix}" for suffix in SUFFIXES]
 
 
 def _check_optional(check: Callable[..., Any], value: object, *args: object) -> Any:

@@ -6,6 +6,8 @@ follow the upgrade step in the probe, and record it again.
 
 from typing import Any, NamedTuple
 
+REMOVED = "<removed>"  # the new value of a key that no longer exists
+
 
 class IntendedChange(NamedTuple):
     """One value that the probes now observe instead of the recorded one."""
@@ -24,7 +26,10 @@ class IntendedChange(NamedTuple):
             parent = parent[key]
         if parent[last_key] != self.released_value:
             raise ValueError(f"{self.path} was recorded as {parent[last_key]!r}, not as {self.released_value!r}")
-        parent[last_key] = self.new_value
+        if self.new_value == REMOVED:
+            del parent[last_key]
+        else:
+            parent[last_key] = self.new_value
 
 
 _ASK_FOR_LOG = "Add `latest_by_key=False`"
@@ -32,8 +37,31 @@ _TABLE_READS = ("count", "head", "scan_polars", "to_pandas", "to_polars")
 _TOPIC_MEMBERS = (("names", "jjq:Topic"), ("members", "embedded jjq:Topic"), ("members", "remote jjq:Topic"))
 _KEYED_EXPORT = 'export stock filtered.jsonl --where "number > 1" --json'
 _EXPORT_RESULT = {"topic": "stock", "file": "filtered.jsonl", "format": "json", "records": 1}
+_SEND_NUMBER = 'Add `"protocol": 2`'
+_FEATURES = """
+cold tables table_filters swaps change_feeds table_writers versions redacts views loads keeps_segments keeps_ages
+continues marks releases resumes_parts appends_rows feed_versions queries failovers backdated job_progress
+stages_objects lookups writer_positions job_failures revives_chosen table_queries value_lists version_details
+staged_keys optimizes failed_starts
+"""
 
 INTENDED_CHANGES = [
+    # One number replaces the features in `hello`, and the arguments that asked for newer fields.
+    IntendedChange(_SEND_NUMBER, "flight", ("hello", "protocol"), 1, 2),
+    *(IntendedChange(_SEND_NUMBER, "flight", ("hello", name), True, REMOVED) for name in _FEATURES.split()),
+    IntendedChange(_SEND_NUMBER, "flight", ("hello", "parts"), False, REMOVED),
+    *(IntendedChange(_SEND_NUMBER, "flight", (name, "streams"), "<boolean>", REMOVED) for name in ("hello", "ping")),
+    *(
+        IntendedChange(_SEND_NUMBER, "flight_actions", path, True, REMOVED)
+        for path in (
+            ("segments", "cold"),
+            ("maintain", "cold"),
+            ("maintain", "tables"),
+            ("writers", "queries"),
+            ("brokers", "other_urls"),
+        )
+    ),
+    IntendedChange(_SEND_NUMBER, "flight_actions", ("keep_offsets",), {"topic_id": True}, REMOVED),
     # Without a start, these calls give a keyed topic's current rows.
     *(
         IntendedChange(_ASK_FOR_LOG, recording, (key, "members", method, "defaults", "start"), "'earliest'", "None")

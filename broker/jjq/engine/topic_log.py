@@ -273,7 +273,7 @@ class EngineTopicLog(TopicLog):
         return reading.outlines(self._context, topic, snapshots, columns)
 
     def segments(self, topic: TopicState, partition: int | None) -> list[SegmentInfo]:
-        if not is_replaced(topic.name):  # an older client's restore opens such a topic by its ID
+        if not is_replaced(topic.name):  # such a topic can be opened by its ID
             topic.catch_up()
         partitions = range(topic.partitions) if partition is None else [partition]
         return self.reader.segment_infos(partitions)

@@ -18,7 +18,6 @@ from jjq.format.statistics import Bounds
 from pyspark_jjq.read.event_time.column import (
     LAST_TIME,
     NULL_TIME,
-    RECORD_TIME,
     columns_to_read,
     find_column,
     time_of,
@@ -131,8 +130,7 @@ class TopicTimes:
 
     def _time_limits(self, bounds: Bounds | None) -> tuple[int, int, int] | None:
         """Return the lowest time, the highest time and the number of nulls, or None if the statistics lack them."""
-        # Brokers before 0.6 have no statistics for the record timestamp, which is never null.
-        if bounds is None or (bounds.nulls and self._column.path == (RECORD_TIME,)):
+        if bounds is None:
             return None
         if bounds.nulls == bounds.rows:
             return NULL_TIME, NULL_TIME, bounds.nulls

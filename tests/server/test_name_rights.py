@@ -125,7 +125,7 @@ def test_versions_from_under_a_former_name_hide_their_writers_and_rows(served):
     assert shown(served.both) == [("third", True), (None, True), ("first", True)]
     listed = served.http.get("/api/topics/public.t/versions").json()["versions"]
     assert {version["writer"] for version in listed} == {None, "third"}
-    cursor = f"{listed[-1]['topic_id'][:12]}=0:2"
+    cursor = f"{listed[-1]['topic_id'][:12]}=0:2@0"
     for query in ({"version": 1}, {"end": before}, {"start": f"earliest~{cursor}"}):
         response = served.http.get("/api/topics/public.t/table", params=query | {"all_records": True})
         assert response.status_code == 403, query

@@ -265,42 +265,27 @@ def test_chosen_dead_letters_are_revived_and_a_mistaken_choice_revives_none(fron
         assert front.json("POST", path, content="", headers=form) == {"revived": 2}
 
 
-MISENCODED_CHOICES = [
+INVALID_REVIVALS = [
+    '{"dry_run": true}',
+    '{"offests": [1]}',
     r'"{\"offsets\": [1]}"',
-    r'"{\n \"offsets\": 1\n}"',
     "'{offsets:[1]}'",
-    "%7B%22offsets%22%3A%5B1%5D%7D",
-    'json={"offsets": [1]}',
-    '--b\r\nContent-Disposition: form-data; name="offsets"\r\n\r\n1\r\n--b--',
-    "confirm=1&ofsets=1",
-    "ids[]=1",
-    '{"event": {"body": "[1,2]"}}',
-    '{"body": "offsets=1&offsets=2"}',
-    '{"data": "offsets: 1"}',
-    r'{"body": "{\"offsets\": 1}"}',
-    '{"offests": 1}',
-    '{"Offsets": "1,2"}',
-    '{"dead letter offsets": 1}',
-    '{"ids": ["1"]}',
-    "offsets:\n- 1",
-    "--offsets 1",
-    "<offsets>1</offsets>",
+    "confirm=1",
+    "null",
+    "[]",
     "1",
-    "0,1",
-    '"[1]"',
     "[object Object]",
     "offsets=1".encode("utf-16"),
-    b"\x81\xa7offsets\x91\x01",  # MessagePack
 ]
 
 
-def test_misencoded_choice_revives_no_dead_letters(front: RunningServer) -> None:
+def test_invalid_body_revives_no_dead_letters(front: RunningServer) -> None:
     front.store.create_topic("t").push_many(["a", "b", "c"])
     path = "/api/topics/t/channels/c/revive"
     with front.store.channel("t", "c", create=True) as channel:
         channel.reject_many(channel.receive(3))
     assert front.code("POST", f"{path}?offsets=1") == (400, "invalid_request")
-    for body in MISENCODED_CHOICES:
+    for body in INVALID_REVIVALS:
         front.json("POST", path, content=body, headers={"content-type": "text/plain"}, status=415)
         error = front.json("POST", path, content=body, headers={"content-type": "application/json"}, status=400)
     advised_body = error["message"][error["message"].rindex("{") : error["message"].rindex("}") + 1]
@@ -308,18 +293,11 @@ def test_misencoded_choice_revives_no_dead_letters(front: RunningServer) -> None
     assert front.json("POST", path) == {"revived": 1}
 
 
-def test_body_that_chooses_no_dead_letters_revives_all(front: RunningServer) -> None:
-    front.store.create_topic("t").push("a")
-    path = "/api/topics/t/channels/c/revive"
-    ignored_bodies = ("", "{}", "null", "[]", '"{}"', "'{}'", '{"ticket": 12, "office": "Oslo"}', "fixed in build [12]")
+@pytest.mark.parametrize("media_type", ["application/json", "application/x-www-form-urlencoded"])
+@pytest.mark.parametrize("body", ["", "{}"])
+def test_empty_body_revives_all_dead_letters(front: RunningServer, body: str, media_type: str) -> None:
+    front.store.create_topic("t").push_many(["a", "b"])
     with front.store.channel("t", "c", create=True) as channel:
-        for media_type in ("application/json", "application/x-www-form-urlencoded", "text/plain"):
-            for body in (
-                *ignored_bodies,
-                '{"reason": "bad offsets"}',
-                '{"a": {"note": "Offset 5, fixed [A-1]"}}',
-                "confirm=1",
-                "retry",
-            ):
-                channel.reject_many(channel.receive(1, timeout=30))
-                assert front.json("POST", path, content=body, headers={"content-type": media_type}) == {"revived": 1}
+        channel.reject_many(channel.receive(2))
+    answer = front.json("POST", "/api/topics/t/channels/c/revive", content=body, headers={"content-type": media_type})
+    assert answer == {"revived": 2}

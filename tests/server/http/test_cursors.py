@@ -136,14 +136,14 @@ def test_every_route_reports_reused_offsets_and_where_to_resume(stores):
         ]
         assert refused == [(410, "data_loss")] * 8
 
-        # Cursors of the new lineage work, and so do those of earlier releases.
+        # Cursors of the new lineage work, and so do plain offsets.
         polled = server.json("GET", "/api/subscribers/s/poll?max=4")["next"]
         assert server.json("POST", "/api/subscribers/s/commit", json={"next": polled})["positions"] == {"0": 4}
         topic = server.store.topic("t")
-        released = f"0:6:{topic.offsets()[0].lineage}"
-        assert server.json("POST", "/api/subscribers/s/commit", json={"next": released})["positions"] == {"0": 6}
+        sixth = f"{topic.id[:12]}=0:6@{topic.offsets()[0].lineage}"
+        assert server.json("POST", "/api/subscribers/s/commit", json={"next": sixth})["positions"] == {"0": 6}
         assert server.json("POST", "/api/subscribers/s/seek", json={"start": polled})["positions"] == {"0": 4}
-        for path, cursor in zip(STREAMS, ("0:6", f"{topic.id[:12]}=0:6"), strict=True):
+        for path, cursor in zip(STREAMS, ("0:6", sixth), strict=True):
             with server.stream(path, headers={"Last-Event-ID": cursor}) as events:
                 assert json.loads((event := events.next()).data)["value"] == "new-3"
             assert values(server.json("GET", at(PAGES[0], event.id))["records"]) == ["new-4"]

@@ -101,8 +101,7 @@ def test_a_browser_has_its_token_in_a_cookie(locked: RunningServer, tokens: dict
 @pytest.mark.slow
 def test_other_cookies_do_not_block_a_login(locked: RunningServer, tokens: dict[str, str], other: str) -> None:
     own = httpx.post(f"{locked.url}/api/session", json={"token": tokens["reader"]}).headers["set-cookie"].split(";")[0]
-    for cookie in (own, f"jjq-token={tokens['reader']}"):
-        assert locked.json("GET", "/api/session", headers={"cookie": f"{other}; {cookie}".encode()})["name"] == "reader"
+    assert locked.json("GET", "/api/session", headers={"cookie": f"{other}; {own}".encode()})["name"] == "reader"
 
 
 def test_two_brokers_on_one_host_keep_their_logins(

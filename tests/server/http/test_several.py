@@ -276,16 +276,23 @@ def test_invalid_requests_are_refused(
 def test_position_beyond_the_end_is_refused(front: RunningServer, path: str) -> None:
     topic = front.store.create_topic("t")
     topic.push(b"x")
-    for place in ("0:2", "1:0,2:1"):
-        place = f"{topic.id[:12]}={place}"
-        assert front.code("GET", path, params={"topics": "t", "start": place}) == (400, "offset_out_of_range")
+    assert front.code("GET", path, params={"topics": "t", "start": f"{topic.id[:12]}=0:2@0"}) == (410, "data_loss")
+
+
+def test_cursor_without_a_lineage_works_once_it_has_one(front: RunningServer) -> None:
+    topic = front.store.create_topic("t")
+    topic.push_many(["a", "b"])
+    cursor = f"{topic.id[:12]}=0:1"
+    assert front.code("GET", "/api/records", params={"topics": "t", "start": cursor}) == (400, "invalid_request")
+    page = front.json("GET", "/api/records", params={"topics": "t", "start": f"{cursor}@0"})
+    assert [record["value"] for record in page["records"]] == ["b"]
 
 
 def test_position_drops_nonexistent_partitions(front: RunningServer) -> None:
     """They would otherwise appear in every event ID."""
     topic = front.store.create_topic("t", partitions=2)
     topic.push(b"x", partition=1)
-    start = f"{topic.id[:12]}=0:0,1:0,2:0,9999:0"
+    start = f"{topic.id[:12]}=0:0,1:0,2:0,9999:0@0"
     with front.stream("/api/stream", params={"topics": "t", "start": start}) as stream:
         assert stream.next().id == f"{topic.id[:12]}=0:0,1:1@0"
 

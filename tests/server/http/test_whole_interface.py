@@ -165,7 +165,8 @@ def test_poll_is_exclusive_and_invalid_cursors_are_refused(front: RunningServer)
     with front.store.create_subscriber("t", "s") as held:
         held.poll()
         assert front.code("GET", "/api/subscribers/s/poll") == (409, "subscriber_busy")
-    for wrong in ("0:2:0", "1:0:0", "0:0:9", "x", "0:0", "0:0:0,", "٣:0:0"):
+    topic_key = front.store.topic("t").id[:12]
+    for wrong in ("0:1:0", "x", "0:0", f"{topic_key}=0:1", f"{topic_key}=٣:0@0"):
         assert front.code("POST", "/api/subscribers/s/commit", json={"next": wrong}) == (400, "invalid_request")
         assert front.code("GET", "/api/subscribers/s/poll", params={"after": wrong}) == (400, "invalid_request")
     assert front.json("GET", "/api/subscribers/s")["positions"] == {"0": 0}
@@ -182,9 +183,12 @@ def test_poll_respects_max_bytes_and_resumes_after_them(front: RunningServer) ->
 
     assert polled(max_bytes="1") == ([0], "0:1@0")
     assert polled(max_bytes="250") == ([0, 1], "0:2@0")
-    assert polled(max_bytes="250", after="0:2:0") == ([2, 3], "0:4@0")
-    assert polled(max_bytes="1KB", after="0:2:0") == polled(max_bytes="1GB", after="0:2:0") == ([2, 3, 4], "0:5@0")
-    assert front.json("POST", "/api/subscribers/s/commit", json={"next": "0:4:0"})["positions"] == {"0": 4}
+    third = f"{topic_id[:12]}=0:2@0"
+    assert polled(max_bytes="250", after=third) == ([2, 3], "0:4@0")
+    assert polled(max_bytes="1KB", after=third) == polled(max_bytes="1GB", after=third) == ([2, 3, 4], "0:5@0")
+    assert front.json("POST", "/api/subscribers/s/commit", json={"next": f"{topic_id[:12]}=0:4@0"})["positions"] == {
+        "0": 4
+    }
     assert polled(max_bytes="1 MiB") == ([4], "0:5@0")
     for wrong in ("0", "-1", "1.5.2", "many", ""):
         assert front.code("GET", path, params={"max_bytes": wrong}) == (400, "invalid_argument")

@@ -193,6 +193,8 @@ class App:
         if operation.action is not None and not operation.scope:
             request.authorize(operation.action, request.arguments.get("topic"))
         try:
+            if operation.refuses_body:
+                await request.refuse_body()
             answer = await operation.handler(request)
         except Exception as error:
             request.caller.audit_failure(error)

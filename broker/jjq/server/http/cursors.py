@@ -4,9 +4,6 @@
 
 Each topic has a prefix of its ID, the next offset of each partition, and after `@` their lineages: one number if all
 are equal. The ID reveals a recreated topic, and the lineages reveal offsets that were reused after a failover.
-
-Releases up to 0.2.0 issued cursors without lineages, and for a single topic also without the ID. Those cannot be
-checked, and are taken as plain offsets.
 """
 
 from __future__ import annotations
@@ -35,7 +32,7 @@ _TOPIC = re.compile(
 
 class TopicCursor(NamedTuple):
     offsets: dict[int, int]
-    lineages: dict[int, int]  # empty if the cursor has none
+    lineages: dict[int, int]  # empty if the offsets were translated from a replaced topic
 
 
 def topic_key(topic_id: str) -> str:
@@ -71,7 +68,7 @@ def parse_cursor(text: str) -> dict[str, TopicCursor] | None:
             return None
         offsets = parse_start_text(match[2])
         lineages = [int(number) for number in match[3].split(".")] if match[3] else []
-        if len(lineages) not in (0, 1, len(offsets)):
+        if len(lineages) not in (1, len(offsets)):
             raise RequestError("the cursor is incomplete; pass `next` or the event ID unchanged")
         # Repeating the list gives a single lineage to every partition. `zip` ignores the surplus.
         cursors[match[1]] = TopicCursor(offsets, dict(zip(offsets, lineages * len(offsets), strict=False)))
@@ -197,8 +194,6 @@ def resume_cursor(topic: Topic, text: str, partitions: Sequence[int] | None = No
             topic=topic.name,
             resume="earliest",
         )
-    if not cursor.lineages:
-        return resolve_positions(topic, cursor.offsets, partitions or sorted(cursor.offsets))
     topic.catch_up()
     selection = partitions or [topic.check_partition(partition) for partition in sorted(cursor.offsets)]
     resumption = Resumption()

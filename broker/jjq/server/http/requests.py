@@ -41,12 +41,12 @@ Scope = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[MutableMapping[str, Any]]]
 Send = Callable[[MutableMapping[str, Any]], Awaitable[None]]
 
-SHARED_COOKIE = "jjq-token"  # releases up to 0.2.0 used this name for every store
 _BODY_PAUSE_S = 30.0  # longest pause within a body
 _DOCUMENT_BYTES = 8 << 20  # for JSON other than records, which can grow thirtyfold when parsed
 _SMALL_BYTES = 64 << 10  # smaller bodies parse faster in the event loop than in a thread
 _GZIP_CHUNK_BYTES = 256 << 10
 _MAX_HOSTS = 100
+_EMPTY_BODIES = (b"", b"{}")
 _SAFE_METHODS = frozenset(("GET", "HEAD", "OPTIONS"))
 
 
@@ -114,8 +114,7 @@ class Request:
             return token.strip()
         if "cookie" not in self.headers:
             return None
-        cookies = self.cookies
-        return cookies.get(self.state.cookie_name) or cookies.get(SHARED_COOKIE) or None
+        return self.cookies.get(self.state.cookie_name) or None
 
     def _check_origin(self) -> None:
         """Refuse a request that could change data if a browser sent it from a site that is not allowed."""
@@ -301,21 +300,37 @@ class Request:
 
     async def json_body(self, max_bytes: int | None = None) -> Any:
         """Read a JSON body and validate it against the route's model."""
-        self.check_json_media_type()
-        return await self.parse_document(await self.read_document(max_bytes))
+        self._check_json_media_type()
+        return await self._parse_document(await self._read_document(max_bytes))
 
-    def check_json_media_type(self) -> None:
+    async def optional_json_body(self) -> Any:
+        """Like `json_body`, but an empty body or `{}` may have any media type, as curl's `-d` gives it."""
+        data = await self._read_document()
+        if data.strip() in _EMPTY_BODIES:
+            return {}
+        self._check_json_media_type()
+        return await self._parse_document(data)
+
+    async def refuse_body(self) -> None:
+        """Raise RequestError if the request has a body other than `{}`. It could be meant to limit the operation."""
+        if not self._declares_body() or (await self.body(_SMALL_BYTES)).strip() in _EMPTY_BODIES:
+            return
+        names = [parameter.name for parameter in self.operation.parameters if parameter.where == "query"]
+        advice = f", and put its parameters ({', '.join(names)}) in the URL" if names else ""
+        raise RequestError(f"{self.operation.method} {self.operation.path} takes no body; send none{advice}")
+
+    def _check_json_media_type(self) -> None:
         if self.media_type not in ("", JSON):
             raise RequestError(
                 f"the Content-Type header must be {JSON}, not {self.media_type}", "unsupported_media_type"
             )
 
-    async def read_document(self, max_bytes: int | None = None) -> bytes:
+    async def _read_document(self, max_bytes: int | None = None) -> bytes:
         """Read a body that may be absent, within the size limit for JSON."""
         limit = min(max_bytes or _DOCUMENT_BYTES, self.state.settings.max_request_bytes)
         return await self.body(limit) if self.media_type or self._declares_body() else b""
 
-    async def parse_document(self, data: bytes) -> Any:
+    async def _parse_document(self, data: bytes) -> Any:
         model = self.operation.model
         if len(data) <= _SMALL_BYTES:
             return _parse_body(data, model)

@@ -107,7 +107,7 @@ class Operation:
 
     By default the application authorizes the action on the `topic` parameter, or else on every topic. With a `scope`,
     the handler does so itself: for the topic of a "subscriber", after reading the "body", for the "events" topic, or by
-    filtering a "list". `lenient` ignores unknown parameters, as NSQ does.
+    filtering a "list". `lenient` ignores unknown parameters and an unexpected body, as NSQ does.
     """
 
     method: str
@@ -130,6 +130,10 @@ class Operation:
     @property
     def id(self) -> str:
         return self.handler.__name__
+
+    @property
+    def refuses_body(self) -> bool:
+        return self.method != "GET" and self.body is None and not self.lenient
 
     def arguments(self, path_values: Mapping[str, str], raw_query: bytes, headers: Mapping[str, str]) -> dict[str, Any]:
         """Parse the parameters, using defaults for absent ones. Raises RequestError."""

@@ -19,7 +19,6 @@ from jjq.server.http.parameters import MAX_BYTES, TIMEOUT, TOPIC, TOPIC_FILTER, 
 from jjq.server.http.records import format_instant, record_json
 from jjq.server.http.requests import Request
 from jjq.server.http.responses import CHANNEL, DAMAGE, DELIVERY, shape
-from jjq.server.http.revival_bodies import is_choice
 from jjq.server.http.routing import RouteTable, path, query
 from jjq.server.operations.jobs import visible_channel
 from jjq.server.operations.limits import response_bytes
@@ -123,24 +122,13 @@ class Revival(Body):
     returns=shape("Revived", "The number of dead letters requeued.", revived=int),
 )
 async def revive_channel(request: Request) -> dict[str, int]:
-    offsets = await _read_chosen_offsets(request)
-    return {"revived": await request.run(lambda: _open_channel(request).revive(offsets))}
-
-
-async def _read_chosen_offsets(request: Request) -> list[int] | None:
-    """Return the offsets in the body, or None if it does not try to choose any."""
-    data = await request.read_document()
-    if not await request.run(is_choice, data):
-        return None
     try:
-        request.check_json_media_type()
-        body = await request.parse_document(data)
+        offsets = (await request.optional_json_body()).get("offsets")
     except RequestError as error:
         separator = " " if error.message.endswith("?") else "; "
         error.message += separator + _REVIVAL_ADVICE
         raise
-    offsets: list[int] = body["offsets"]
-    return offsets
+    return {"revived": await request.run(lambda: _open_channel(request).revive(offsets))}
 
 
 @table.operation(

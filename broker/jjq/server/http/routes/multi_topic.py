@@ -16,7 +16,7 @@ from jjq.access.by_name import across_replacements
 from jjq.api.continued_reads import resume_positions
 from jjq.api.topic import Topic
 from jjq.base.patterns import check_pattern, compile_glob
-from jjq.errors import DataLoss, JjqError, OffsetOutOfRange, TopicDeleted
+from jjq.errors import DataLoss, JjqError, TopicDeleted
 from jjq.model import LogPosition, Record, TopicOffsets, TopicRow, check_name
 from jjq.scans.planning import omitted_base_rows
 from jjq.server.http import cursors
@@ -132,8 +132,6 @@ class TopicSelection:
                     opener().row, offsets, orphan_cursors
                 )
             cursor = cursor or cursors.TopicCursor({}, {})
-            if not cursor.lineages:
-                _check_range(offsets, cursor.offsets)
             resumption.add(topic_id, offsets.partitions, cursor, opener)
         return resumption.checked_positions()
 
@@ -161,16 +159,6 @@ def _translate_cursor(
 
 def _first_positions(topic: TopicOffsets) -> LogPositions:
     return {bounds.partition: LogPosition(bounds.start, bounds.lineage) for bounds in topic.partitions}
-
-
-def _check_range(topic: TopicOffsets, offsets: Mapping[int, int]) -> None:
-    for partition, offset in offsets.items():
-        end = topic.partitions[partition].end if partition < len(topic.partitions) else 0
-        if offset > end:
-            raise OffsetOutOfRange(
-                f"offset {offset} is beyond the end ({end}) of partition {partition} of topic {topic.name!r}; restart "
-                "from a time or from the last records"
-            )
 
 
 class _MemberSource(TopicSource):

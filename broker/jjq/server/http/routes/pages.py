@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 from importlib.resources import files
 from typing import Any
 from urllib.parse import parse_qsl
@@ -19,7 +18,7 @@ from jjq.server.http.bodies import Login, NewTicket
 from jjq.server.http.errors import RequestError
 from jjq.server.http.openapi import document
 from jjq.server.http.parameters import TICKET
-from jjq.server.http.requests import SHARED_COOKIE, Json, Request
+from jjq.server.http.requests import Json, Request
 from jjq.server.http.responses import shape
 from jjq.server.http.routing import HTML, RouteTable, path, query
 from jjq.server.operations.internals import cluster_of
@@ -103,11 +102,6 @@ async def log_in(request: Request) -> Response:
 async def log_out(request: Request) -> Response:
     response = Response(status_code=204)
     response.delete_cookie(request.state.cookie_name, httponly=True, samesite="strict", path="/")
-    # Releases up to 0.2.0 used one cookie for all brokers on a host. Delete it only if its token is this broker's.
-    with contextlib.suppress(Unauthorized):
-        if token := request.cookies.get(SHARED_COOKIE):
-            request.state.guard.caller(token)
-            response.delete_cookie(SHARED_COOKIE, httponly=True, samesite="strict", path="/")
     return response
 
 

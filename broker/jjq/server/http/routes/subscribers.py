@@ -27,7 +27,6 @@ from jjq.server.operations.limits import pop_many, response_bytes
 table = RouteTable("Subscribers")
 
 SUBSCRIBER_NAME = path("subscriber", "Subscriber name.", pattern=NAME)
-_LEGACY_CURSOR = re.compile(r"\d{1,4}:\d{1,19}:\d{1,19}(,\d{1,4}:\d{1,19}:\d{1,19})*", re.ASCII)  # up to 0.2.0
 
 
 def _subscriber_json(subscriber: Subscriber) -> dict[str, Any]:
@@ -196,31 +195,10 @@ def _resume(subscriber: EngineSubscriber, text: str) -> dict[int, LogPosition]:
     After a seek, the value ends in `~` and the number of seeks, so that a poll from before a seek cannot be committed.
     """
     match = re.fullmatch(r"(.*)~(\d{1,18})", text, re.ASCII)
-    positions = _parse_positions(subscriber, match[1] if match else text)
-    subscriber.poll_from(positions, int(match[2]) if match else 0)
-    return positions
-
-
-def _parse_positions(subscriber: Subscriber, text: str) -> dict[int, LogPosition]:
-    """Parse a poll's `next` value and check it against the topic.
-
-    The value is a cursor, or a list of `partition:offset:lineage` from releases up to 0.2.0.
-    """
-    if (positions := resume_cursor(subscriber.topic, text)) is not None:
-        return positions
-    bounds_by_partition = {bounds.partition: bounds for bounds in subscriber.topic.offsets()}
-    positions = {}
-    if not _LEGACY_CURSOR.fullmatch(text):
+    positions = resume_cursor(subscriber.topic, match[1] if match else text)
+    if positions is None:
         raise RequestError(f"invalid position {short_repr(text)}; pass `next` from a poll response unchanged")
-    for position_text in text.split(","):
-        partition, offset, lineage = map(int, position_text.split(":"))
-        bounds = bounds_by_partition.get(partition)
-        if bounds is None or offset > bounds.end or lineage > bounds.lineage:
-            raise RequestError(
-                f"the position is beyond the end of partition {partition} of topic {subscriber.topic.name!r}; it "
-                "belongs to another subscriber, or the store was restored from an older copy"
-            )
-        positions[partition] = LogPosition(offset, lineage)
+    subscriber.poll_from(positions, int(match[2]) if match else 0)
     return positions
 
 

@@ -8,7 +8,6 @@ from collections.abc import Callable
 from contextlib import ContextDecorator
 from types import TracebackType
 
-OLD_JAR = "the catalog's jar is from another version of jjq; write it again with `jjq spark-jar`"
 _WORKER_PREFIX = "PYTHON_WORKER_FACTORY_"  # of the variables that Spark sets for its workers, but not for a driver
 
 

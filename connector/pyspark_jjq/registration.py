@@ -15,7 +15,6 @@ import threading
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Unpack
 
-from pyspark_jjq.errors import OLD_JAR
 from pyspark_jjq.minimum_spark import require_spark_4
 
 if TYPE_CHECKING:
@@ -45,7 +44,7 @@ def register(spark: SparkSession) -> None:
 
     It starts the adapter's Python process, without waiting for it. The first call on a machine compiles the adapter. If
     either fails, a warning is logged, and the format runs without the adapter.
-    A Spark Connect server must already have the adapter.
+    A Spark Connect server must already have the adapter. Raises InvalidArgument for the jar of another release.
 
     It wraps PySpark's stream writer, so that a `format("jjq")` stream's `partitionBy` reaches its table.
 
@@ -61,13 +60,12 @@ def register(spark: SparkSession) -> None:
     if (spark.conf.get(_ADAPTER_SETTING, None) or "").strip().lower() == "false":
         _register_locally(spark)
         return
+    _check_installed_jar(spark)
     try:
         _start_adapter(spark)
     except Exception as error:  # noqa: BLE001 - a vendor's Spark can refuse in any way
         reason = " ".join(str(error).partition("\n\tat ")[0].split())  # without Java's stack trace
         log.warning('format("jjq") runs without its adapter, so it has no update mode or pruning: %s', reason)
-        if reason == OLD_JAR:  # the old jar would refuse every read and write
-            spark.conf.set(_ADAPTER_SETTING, "false")
         _register_locally(spark)
 
 
@@ -101,7 +99,7 @@ def _start_adapter(spark: SparkSession) -> None:
         return
     jvm: Any = spark._jvm
     with _using_task_python(spark) as context:
-        jvm.jjq.spark.Interpreter.register(_wrap_function(context, AdapterSource))
+        jvm.jjq.spark.host.Interpreter.register(_wrap_function(context, AdapterSource))
 
 
 def _register_locally(spark: SparkSession) -> None:
@@ -257,6 +255,7 @@ def register_catalog(spark: SparkSession, name: str = "jjq", **options: Unpack[C
     _wrap_stream_writer(spark)
     _wrap_merge_writer(spark)
     if not is_connect:
+        _check_installed_jar(spark)
         _start_adapter(spark)
     for key in old_settings.keys() - settings.keys():
         spark.conf.unset(key)
@@ -290,6 +289,15 @@ def _as_active_session(spark: SparkSession) -> Iterator[None]:
             sessions.clearActiveSession()
 
 
+def _check_installed_jar(spark: SparkSession) -> None:
+    """Refuse a jar of another release on the class path. Its classes would take precedence over this release's."""
+    from pyspark_jjq.adapter.jar import installed_jar, release_of
+    from pyspark_jjq.adapter.release import check_jar_release
+
+    if jar := installed_jar(spark._jvm):
+        check_jar_release(release_of(jar), str(jar))
+
+
 def _add_jar(spark: SparkSession) -> bool:
     """Add the adapter's jar to Spark, and return whether every thread can load its classes.
 
@@ -297,22 +305,18 @@ def _add_jar(spark: SparkSession) -> bool:
     """
     from py4j.java_gateway import is_instance_of
 
-    from pyspark_jjq.adapter.jar import CATALOG_ENTRY, cached_jar, outdated_jar
+    from pyspark_jjq.adapter.jar import cached_jar, installed_jar, is_outdated
 
     jvm: Any = spark._jvm
     loader = jvm.java.lang.Thread.currentThread().getContextClassLoader()
     root_loader = None
-    has_jar_without_host = loader.getResource(CATALOG_ENTRY) and not loader.getResource("jjq/spark/Host.class")
-    if has_jar_without_host:
-        from jjq import InvalidArgument
-
-        raise InvalidArgument(OLD_JAR)  # the old jar's classes would be mixed with the new ones
     jar = cached_jar(spark.version, spark.sparkContext._gateway)
-    if (outdated_path := outdated_jar(jvm)) and outdated_path != jar:
+    installed_path = installed_jar(jvm)
+    if installed_path and installed_path != jar and is_outdated(installed_path):
         log.warning(
-            "Spark uses the adapter in %s, which is for another version of jjq or Spark and may lack fixes; "
+            "Spark uses the adapter in %s, which was built for another version of Spark or from other sources; "
             "remove that jar or write it again with `jjq spark-jar`, and then restart Spark",
-            outdated_path,
+            installed_path,
         )
     while loader is not None and is_instance_of(spark.sparkContext._gateway, loader, "java.net.URLClassLoader"):
         loader, root_loader = loader.getParent(), loader

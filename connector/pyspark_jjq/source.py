@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from pyspark.sql.datasource import DataSource
 
-from pyspark_jjq.errors import OLD_JAR, is_spark_worker, message_first
+from pyspark_jjq.errors import is_spark_worker, message_first
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -23,8 +23,6 @@ if TYPE_CHECKING:
     from jjq import Topic
     from pyspark_jjq.options.parse import SourceOptions
     from pyspark_jjq.read.rows import RowFormat
-
-_OLD_REQUEST_OPTION = "jjq.catalog"  # holds the requests of the jars up to 0.10.0
 
 
 class DefaultSource(DataSource):
@@ -47,7 +45,6 @@ class DefaultSource(DataSource):
         from pyspark_jjq.read.rows import spark_schema
         from pyspark_jjq.session_tables import extract_table_options, is_definition, with_options
 
-        self._refuse_old_jar()
         table_options = extract_table_options(self.options) if is_definition(self.options) else None
         options = self._parse_options(self.options if table_options is None else table_options)
         options, topics = open_batch_topics(options, schema=None)  # a stream that gets rows here is refused later
@@ -126,21 +123,13 @@ class DefaultSource(DataSource):
     def writer(self, schema: StructType, overwrite: bool) -> DataSourceWriter:
         from pyspark_jjq.write.writer import BatchWriter
 
-        self._refuse_old_jar()
         return BatchWriter(self.options, schema, overwrite)
 
     @message_first()
     def streamWriter(self, schema: StructType, overwrite: bool) -> DataSourceStreamWriter:
         from pyspark_jjq.write.writer import StreamWriter
 
-        self._refuse_old_jar()
         return StreamWriter(self.options, schema, overwrite)
-
-    def _refuse_old_jar(self) -> None:
-        from jjq import InvalidArgument
-
-        if _OLD_REQUEST_OPTION in self.options:
-            raise InvalidArgument(OLD_JAR)
 
     def _parse_options(self, raw_options: Mapping[str, str]) -> SourceOptions:
         from pyspark_jjq.options.parse import parse_source, warn_ignored

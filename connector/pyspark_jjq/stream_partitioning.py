@@ -13,8 +13,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-# A private write option: a JSON list, which is empty without partitionBy. An older jjq on a Spark Connect server ignores
-# options with this prefix, and would refuse any other.
+# A private write option: a JSON list, which is empty without partitionBy. The parser of options ignores this prefix.
 STREAM_COLUMNS_OPTION = "kafka.jjq.partitionby"
 
 _FORMAT_NAMES = ("jjq", "jjq_python", "jjq.defaultsource")

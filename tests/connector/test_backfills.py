@@ -37,7 +37,13 @@ def backfill(frames, day, dynamic, **columns):
     rows = pa.RecordBatch.from_pylist([{"day": day, "code": str(day), **columns}])
     options = {"partitionOverwriteMode": "dynamic"} if dynamic else {"replaceWhere": f"day = {day}"}
     options |= frames[0].options | {"mergeSchema": str(bool(columns))}
-    request = {"options": options, "format": {}, "overwrite": True, "reads": [frame.moment for frame in frames]}
+    request = {
+        "options": options,
+        "format": {},
+        "overwrite": True,
+        "session_mode": "STATIC",
+        "reads": [frame.moment for frame in frames],
+    }
     writer = batch_writer(json.dumps(request), from_arrow_schema(rows.schema))
     writer.commit([run_task(writer, [rows])])
 

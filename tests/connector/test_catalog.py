@@ -244,7 +244,6 @@ def test_a_copy_of_changes_takes_the_key_of_its_source(adapter, store):
 @pytest.mark.parametrize(
     ("field", "arguments"),
     [
-        (ID, {"partitioned": True}),
         *((ID, {"properties": {name: "delta"}}) for name in ("provider", "location", "partitions", "kye")),
         *((ID, {"properties": {name: "x"}}) for name in ("retention.hours", "primary_key", "token", "option.team")),
         (ID, {"properties": {"ephemeral": "true"}}),
@@ -261,7 +260,7 @@ def test_what_a_topic_cannot_keep_is_refused(adapter, store, field, arguments):
 
 
 def test_a_table_with_a_query_is_invisible_until_its_commit(adapter, store):
-    definition = {"schema": t.StructType([ID]).json(), "properties": {}, "partitioned": False}
+    definition = {"schema": t.StructType([ID]).json(), "properties": {}}
     draft = adapter.ask("prepare", name="t", **definition)["write"]["draft"]
     assert (adapter.ask("load", name="t"), adapter.ask("tables")) == (None, [])
     adapter.ask("discard", draft=draft)

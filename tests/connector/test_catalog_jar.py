@@ -10,6 +10,7 @@ from pathlib import Path
 import pyspark
 import pytest
 
+import jjq
 from pyspark_jjq.adapter import jar
 from tests.support.brokers import COMMAND
 from tests.support.java_format import JAVA, formatter_command
@@ -49,9 +50,8 @@ def test_the_command_writes_the_jar_without_the_drivers_agents(tmp_path, monkeyp
     subprocess.run([COMMAND, "spark-jar", "a b.jar"], cwd=tmp_path, check=True)
     assert os.listdir(tmp_path) == ["a b.jar"]
     with zipfile.ZipFile(tmp_path / "a b.jar") as written:
-        # Settings name the first two, and the connector of each release uses the others.
-        names = ("DefaultSource", "spark/Catalog", "spark/Interpreter", "spark/Host")
-        assert {f"jjq/{name}.class" for name in names} <= set(written.namelist())
+        assert {"jjq/DefaultSource.class", "jjq/spark/Catalog.class"} <= set(written.namelist())  # settings name them
+    assert jar.release_of(tmp_path / "a b.jar") == jjq.__version__
     failed = subprocess.run([COMMAND, "spark-jar", "missing/a.jar"], cwd=tmp_path, capture_output=True, text=True)
     assert (failed.returncode, len(failed.stderr.splitlines())) == (1, 1)
 

@@ -105,7 +105,12 @@ def test_earlier_states_and_undoing_keep_the_carried_records(store, topic, befor
 def test_an_overwrite_from_its_own_topic_never_doubles_a_carried_record(store, topic, read, pushed):
     def begin():
         options = {name: value for name, value in frames[0].options.items() if name.lower() != "liveread"}
-        request = {"options": options | {"replaceWhere": "id < 3"}, "format": {}, "overwrite": True}
+        request = {
+            "options": options | {"replaceWhere": "id < 3"},
+            "format": {},
+            "overwrite": True,
+            "session_mode": "STATIC",
+        }
         request["reads"] = [frame.moment for frame in frames]
         return batch_writer(json.dumps(request), from_arrow_schema(topic.schema))
 

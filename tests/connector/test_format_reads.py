@@ -143,7 +143,13 @@ def test_a_table_reports_no_loss_while_it_has_the_rows_of_the_first_use(store, b
 def test_the_conflict_of_an_overwrite_advises_a_new_load(store):
     def overwrite(frame):
         frame.rows()
-        request = {"options": frame.options, "format": {}, "overwrite": True, "reads": [frame.moment]}
+        request = {
+            "options": frame.options,
+            "format": {},
+            "overwrite": True,
+            "session_mode": "STATIC",
+            "reads": [frame.moment],
+        }
         batch_writer(json.dumps(request), frame.schema).commit([])
 
     store.create_topic("t", schema={"n": int}).push({"n": 1})

@@ -2,9 +2,7 @@
 
 import contextlib
 import fcntl
-import json
 import os
-import pickle
 import re
 import signal
 import socket
@@ -19,9 +17,9 @@ import pytest
 from pyspark.sql.pandas.types import from_arrow_schema
 
 import jjq
-from pyspark_jjq import DefaultSource, adapter
-from pyspark_jjq.adapter import messages
-from pyspark_jjq.errors import OLD_JAR
+from pyspark_jjq import adapter
+from pyspark_jjq.adapter import jar, messages
+from pyspark_jjq.adapter.release import RELEASE
 from pyspark_jjq.host.link import Link, LinkClosedError
 from pyspark_jjq.host.processes import READY
 from pyspark_jjq.store_cache import MAX_UNUSED
@@ -51,8 +49,8 @@ class Caller(Link):
 
 
 class Host:
-    def __init__(self, stack, **variables):
-        command = [sys.executable, "-m", "pyspark_jjq.host", adapter.LINK_VERSION, pyspark.__version__, ""]
+    def __init__(self, stack, jar_release=RELEASE, **variables):
+        command = [sys.executable, "-m", "pyspark_jjq.host", jar_release, pyspark.__version__, ""]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
         self.process = stack.enter_context(subprocess.Popen(command, env=os.environ | variables, text=True, **pipes))
         self.folder = Path(next(line for line in self.process.stdout if line.startswith(READY))[len(READY) : -1])
@@ -126,7 +124,7 @@ def test_an_error_leaves_the_link_usable_and_a_killed_child_is_replaced(store, s
     host = Host(stack)
     driver = host.link("driver")
     assert driver.call("schema", options=options(store))[0]["error"].startswith("jjq.errors.TopicNotFound: ")
-    assert driver.call("unknown")[0] == {"error": f"jjq.errors.InvalidArgument: {OLD_JAR}\n"}
+    assert driver.call("unknown")[0]["error"].startswith("KeyError: ")
     staged = stage(host, driver, store)
     os.kill(*host.children(DRIVER), signal.SIGKILL)
     with pytest.raises(LinkClosedError):
@@ -140,7 +138,7 @@ def test_an_error_leaves_the_link_usable_and_a_killed_child_is_replaced(store, s
 def test_a_stuck_call_holds_up_no_other_and_ends_with_the_last_link(store, stack):
     topic = store.create_topic("t", schema=ROWS.schema)
     topic.push({"n": 0})
-    host, directory = Host(stack), store.partition_dir(topic.id, 0)
+    host, directory = Host(stack), store.context.storage.partition_dir(topic.id, 0)
     stuck, other = host.link("driver"), host.link("driver")
     staged, before = stage(host, stuck, store), set(directory.iterdir())
     with next(directory.glob("*lock")).open() as held:
@@ -174,15 +172,20 @@ def test_the_drivers_child_closes_old_stores_except_that_of_a_stream(stack, tmp_
 
 
 @pytest.mark.slow
-def test_a_jar_with_another_link_version_gets_advice():
-    command = [sys.executable, "-m", "pyspark_jjq.host", "0", pyspark.__version__, ""]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert (done.returncode, done.stderr.strip()) == (1, OLD_JAR)
+@pytest.mark.parametrize(("argument", "named_release"), [("2", "0.17.0"), ("99.0.0", "99.0.0")])
+def test_driver_and_tasks_refuse_the_jar_of_another_release(stack, argument, named_release):
+    host = Host(stack, argument)
+    for role, operation in (("driver", "schema"), ("task", "read")):
+        error = host.link(role).call(operation)[0]["error"]
+        assert error.startswith("jjq.errors.InvalidArgument: ")
+        assert named_release in error
+        assert jjq.__version__ in error
 
 
-def test_the_jar_and_the_host_have_the_same_link_version():
-    java = (Path(adapter.__file__).with_name("java") / "jjq/spark/host/Host.java").read_text()
-    assert (f'LINK_VERSION = "{adapter.LINK_VERSION}"' in java, f'READY = "{READY}"' in java) == (True, True)
+def test_the_jar_has_the_release_of_jjq_and_the_ready_line_of_the_host():
+    java = jar.sources()["jjq/spark/host/Host.java"].decode()
+    assert f'RELEASE = "{jjq.__version__}"' in java, "set RELEASE in pyspark_jjq/adapter/release.py"
+    assert f'READY = "{READY}"' in java
 
 
 def test_the_declared_fields_are_those_that_java_sends_and_python_reads():
@@ -200,12 +203,4 @@ def test_the_declared_fields_are_those_that_java_sends_and_python_reads():
     # Java passes these on without naming them.
     from_replies = {"read_at", "removed", "redacted_at", "partitioned_by", "is_first_load", "creates"}
     from_aliases = {"statement_id"}
-    from_older_jars = {"partitioned"}
-    assert declared - found(r'"(\w+)"', "adapter/java/**/*.java") <= from_replies | from_aliases | from_older_jars
-
-
-@pytest.mark.parametrize("method", ["schema", "writer", "streamWriter"])
-def test_the_request_of_an_older_jar_gets_advice(method):
-    source = pickle.loads(pickle.dumps(DefaultSource({"jjq.catalog": json.dumps({"operation": "load"})})))
-    with pytest.raises(jjq.InvalidArgument, match="jjq spark-jar"):
-        getattr(source, method)(*(() if method == "schema" else (from_arrow_schema(ROWS.schema), False)))
+    assert declared - found(r'"(\w+)"', "adapter/java/**/*.java") <= from_replies | from_aliases

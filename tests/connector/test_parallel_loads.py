@@ -22,7 +22,12 @@ def test_loads_of_different_days_all_succeed(store, dynamic, threads):
 
     def plan(day):
         options = {"partitionOverwriteMode": "dynamic"} if dynamic else {"replaceWhere": f"day = {day}"}
-        request = {"options": location_option(store) | options | {"topic": "t"}, "format": {}, "overwrite": True}
+        request = {
+            "options": location_option(store) | options | {"topic": "t"},
+            "format": {},
+            "overwrite": True,
+            "session_mode": "STATIC",
+        }
         return batch_writer(json.dumps(request | {"reads": []}), from_arrow_schema(topic.schema))
 
     one_task = threading.Lock()

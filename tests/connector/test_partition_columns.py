@@ -75,12 +75,11 @@ def test_a_dynamic_overwrite_without_partition_columns_replaces_all_rows_and_war
 
 
 @pytest.mark.embedded
-@pytest.mark.parametrize(("columns", "from_jar"), [("n", {}), ("missing", {"dynamic": False})])
-def test_an_older_jar_or_an_invalid_property_stops_overwrites_but_not_reads(store, columns, from_jar):
-    create(store, columns)
+def test_an_invalid_property_stops_overwrites_but_not_reads(store):
+    create(store, "missing")
     adapter = Adapter(store)
     with pytest.raises(jjq.InvalidArgument):
-        adapter.ask("begin", table=adapter.table("t"), moment={}, overwrite=True, **from_jar)
+        adapter.ask("begin", table=adapter.table("t"), moment={}, overwrite=True, dynamic=False)
     assert len(adapter.scan(adapter.table("t"))) == 3
 
 

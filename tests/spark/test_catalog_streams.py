@@ -177,7 +177,7 @@ def test_stuck_commit_does_not_stop_another_stream(session, store, tmp_path):
     session.conf.set("spark.jjq.concurrentStreamCalls", 1)
     stuck = store.create_topic("stuck", schema={"id": int})
     stuck.push({"id": 0})
-    directory = store.partition_dir(stuck.id, 0)
+    directory = store.context.storage.partition_dir(stuck.id, 0)
     before, rows = set(directory.iterdir()), session.readStream.table("streams.clicks")
     [lock] = directory.glob("*lock")
     with lock.open() as held:

@@ -72,7 +72,7 @@ def kill(victim, root):
 @contextlib.contextmanager
 def stuck_commit(store, begin):
     """Yield the result of `begin` once its commit has staged the rows, and waits for the lock of the target."""
-    directory = store.partition_dir(store.topic("out").id, 0)
+    directory = store.context.storage.partition_dir(store.topic("out").id, 0)
     before = set(directory.iterdir())
     with next(directory.glob("*lock")).open() as held:
         fcntl.flock(held, fcntl.LOCK_EX)

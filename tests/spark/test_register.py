@@ -50,7 +50,7 @@ def test_a_jar_on_the_class_path_is_not_compiled_again(spark, store, tmp_path, m
     assert (copy.is_relative_to(tmp_path), copy.read_bytes()) == (True, installed.read_bytes())
 
 
-def test_register_warns_only_if_the_jar_in_use_is_from_another_version(spark, store, tmp_path, monkeypatch, caplog):
+def test_register_warns_only_if_the_jar_in_use_has_other_sources(spark, store, tmp_path, monkeypatch, caplog):
     for _ in range(2):
         pyspark_jjq.register_catalog(spark.newSession(), path=store.location)
     assert caplog.records == []
@@ -80,7 +80,7 @@ def test_both_compilers_work_beside_an_outdated_jar_and_the_command_replaces_it(
         (jars / library.name).symlink_to(library)
     with zipfile.ZipFile(catalog_jar) as current, zipfile.ZipFile(installed := jars / "old.jar", "w") as outdated:
         for name in current.namelist():
-            if name.endswith(".class"):
+            if name.endswith((".class", "release")):
                 outdated.writestr(name, current.read(name))
     env = os.environ | {"SPARK_HOME": str(jars.parent), "XDG_CACHE_HOME": str(tmp_path), "SPARK_LOCAL_IP": "127.0.0.1"}
 

@@ -46,7 +46,7 @@ class Adapter:
 
     def create(self, name, *fields, **arguments):
         *namespace, name = name.split("/")
-        defaults = {"schema": t.StructType(list(fields)).json(), "properties": {}, "partitioned": False}
+        defaults = {"schema": t.StructType(list(fields)).json(), "properties": {}}
         return self.ask("create", namespace=namespace, name=name, **defaults | arguments)
 
 

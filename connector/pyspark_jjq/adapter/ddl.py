@@ -91,8 +91,6 @@ def _with_properties(arguments: dict[str, Any], additions: dict[str, str]) -> di
 
 def _partition_clause(request: CatalogRequest) -> str:
     """The columns of PARTITIONED BY or partitionBy, in the form of the property."""
-    if request.get("partitioned"):  # an older jar does not name the columns
-        raise InvalidArgument("this jar cannot create a partitioned table; write it again with `jjq spark-jar`")
     return ",".join(map(_partition_term, request.get("partitioning", ())))
 
 
@@ -104,9 +102,7 @@ def _partition_term(transform: dict[str, Any]) -> str:
             "a topic is not clustered or bucketed; remove that clause. Filters still skip files, by their min/max "
             "statistics"
         )
-    if name in PERIODS and "column" not in transform:
-        raise InvalidArgument(f"this jar cannot partition by {transform['text']}; write it again with `jjq spark-jar`")
-    path: list[str] = transform.get("column", [])
+    path: list[str] = transform["column"]
     if name not in ("identity", *PERIODS) or len(path) != 1 or "," in path[0]:
         raise InvalidArgument(
             "a table is partitioned only by top-level columns, or by their hours, days, months or years, not by "
@@ -165,10 +161,8 @@ def prepare(request: CatalogRequest) -> dict[str, Any]:
             is_save and (options.get("overwriteschema") == "false" or _has_definition(old_topic, request, arguments))
         )
         if overwrites_existing_topic:
-            # An older jar does not send the session.
-            mode_argument = {"dynamic": dynamic} if "session" in request else {}
             return describe(request, old_topic) | {
-                "write": {"overwrite": True, "partitioned_by": partitioning, **mode_argument, **command}
+                "write": {"overwrite": True, "partitioned_by": partitioning, "dynamic": dynamic, **command}
             }
         if is_save:
             resolve_columns(partitioning or partitioning_in(dict(old_topic.config.properties)), arguments["schema"])

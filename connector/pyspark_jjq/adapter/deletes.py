@@ -19,8 +19,6 @@ from pyspark_jjq.adapter.writes import batch_of, target_of
 from pyspark_jjq.read.rows import METADATA_TYPES
 from pyspark_jjq.write.backfills import USER_METADATA
 
-NOT_EXACT = "this jar cannot run such a DELETE on a table without a key; write it again with `jjq spark-jar`"
-
 
 def truncate(request: WriteRequest) -> None:
     """Remove all rows. With `sequence_by`, deletes would hide later rows with lower values, so swap the topic."""
@@ -36,8 +34,8 @@ def delete(request: WriteRequest) -> None:
     store = with_details(store_of(request), _details("delete", request))
     correction = Correction(store, target_of(request, table))
     check_columns(table, correction.topic)
-    if (where := _exact_filter(request)) is None:
-        raise InvalidArgument(NOT_EXACT)
+    if (where := _exact_filter(request)) is None:  # Spark asks `can_delete` first
+        raise InvalidArgument("only a Spark job can evaluate the condition of this DELETE")
     correction.delete(where, batch=batch_of(request))
 
 

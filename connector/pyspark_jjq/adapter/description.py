@@ -116,7 +116,6 @@ def _describe_row_changes(table: CatalogTable, topic: Topic) -> dict[str, Any]:
     )
     return {
         "columns": StructType([*table.schema, *extra_fields]).jsonValue(),
-        "schema": StructType([*table.schema, extra_fields[0]]).jsonValue(),  # for the jar of 0.5.0
         "row_id": [table.schema.names.index(name) for name in (*key, topic.config.sequence_by) if name is not None],
         "key_length": len(key),
         "changed_key_error": f"an update cannot change the key ({', '.join(key)}) of table {table.topic!r}; "

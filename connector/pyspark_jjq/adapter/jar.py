@@ -26,6 +26,7 @@ import pyspark
 from py4j.protocol import Py4JJavaError
 from pyspark.find_spark_home import _find_spark_home
 
+from pyspark_jjq.adapter.release import RELEASE, UNNAMED_RELEASE
 from pyspark_jjq.minimum_spark import require_spark_4
 
 # `register` imports this module before it starts the host, so it imports neither jjq nor `versions`, which load Arrow.
@@ -33,6 +34,8 @@ SPARK = tuple(map(int, pyspark.__version__.split(".")[:2]))
 _VERSIONED_IMPORT = re.compile(rb"import [\w.]+; // since Spark (\d+)\.(\d+)")
 _VERSIONED_BLOCK = re.compile(rb"^ *// since Spark (\d+)\.(\d+).*?// end", re.DOTALL | re.MULTILINE)
 CATALOG_ENTRY = "jjq/spark/Catalog.class"  # the jar of every version has it
+_RELEASE_ENTRY = "jjq/spark/release"
+_RELEASE_PLACEHOLDER = b"@RELEASE@"  # in Host.java
 # Calls of static interface methods need the class files of Java 8.
 _JANINO = (
     "-XX:TieredStopAtLevel=1",
@@ -49,10 +52,11 @@ def sources() -> dict[str, bytes]:
     def blank_if_newer(block: re.Match[bytes]) -> bytes:
         return block[0] if (int(block[1]), int(block[2])) <= SPARK else b"\n" * block[0].count(b"\n")
 
-    return {
-        path: _VERSIONED_BLOCK.sub(blank_if_newer, _VERSIONED_IMPORT.sub(blank_if_newer, text))
-        for path, text in _read_files(resources.files("pyspark_jjq.adapter") / "java")
-    }
+    def prepare(text: bytes) -> bytes:
+        text = _VERSIONED_BLOCK.sub(blank_if_newer, _VERSIONED_IMPORT.sub(blank_if_newer, text))
+        return text.replace(_RELEASE_PLACEHOLDER, RELEASE.encode())
+
+    return {path: prepare(text) for path, text in _read_files(resources.files("pyspark_jjq.adapter") / "java")}
 
 
 def _read_files(folder: Traversable, prefix: str = "") -> Iterator[tuple[str, bytes]]:
@@ -79,8 +83,8 @@ def write_jar(target: Path, gateway: Any = None) -> None:
     with tempfile.TemporaryDirectory(prefix=".jjq-", dir=target.parent) as scratch:
         classes = Path(scratch, "classes")
         jar = Path(scratch, "new.jar")
-        if gateway and (installed_jar := _jar_with(marker, gateway.jvm)):
-            shutil.copyfile(installed_jar, jar).replace(target)
+        if gateway and (same_jar := _jar_with(marker, gateway.jvm)):
+            shutil.copyfile(same_jar, jar).replace(target)
             return
         for name, text in sources().items():
             Path(scratch, name).parent.mkdir(parents=True, exist_ok=True)
@@ -92,6 +96,7 @@ def write_jar(target: Path, gateway: Any = None) -> None:
             _compile_in_new_jvm(files, classes)
         with zipfile.ZipFile(jar, "w", zipfile.ZIP_DEFLATED) as archive:
             archive.writestr(marker, b"")
+            archive.writestr(_RELEASE_ENTRY, RELEASE)
             for class_file in sorted(classes.rglob("*.class")):
                 archive.write(class_file, class_file.relative_to(classes))
             # Format names ignore case, but class names do not, so add a copy of the class for each spelling of "jjq".
@@ -114,12 +119,20 @@ def _jar_with(resource: str, jvm: Any) -> Path | None:
     return path if zipfile.is_zipfile(path) else None
 
 
-def outdated_jar(jvm: Any) -> Path | None:
-    """Return the driver's adapter jar if it was built for another version of jjq or Spark, and otherwise None."""
-    if (installed_jar := _jar_with(CATALOG_ENTRY, jvm)) is None:
-        return None
-    with zipfile.ZipFile(installed_jar) as archive:
-        return None if _marker_name() in archive.namelist() else installed_jar
+def installed_jar(jvm: Any) -> Path | None:
+    """Return the adapter's jar on the driver's class path, if there is one."""
+    return _jar_with(CATALOG_ENTRY, jvm)
+
+
+def release_of(jar: Path) -> str:
+    with zipfile.ZipFile(jar) as archive:
+        return archive.read(_RELEASE_ENTRY).decode() if _RELEASE_ENTRY in archive.namelist() else UNNAMED_RELEASE
+
+
+def is_outdated(jar: Path) -> bool:
+    """Return whether a jar was built from other sources, or for another version of Spark."""
+    with zipfile.ZipFile(jar) as archive:
+        return _marker_name() not in archive.namelist()
 
 
 def _class_path_without_adapter(paths: Iterable[Path]) -> str:

@@ -40,7 +40,6 @@ class CatalogRequest(Request, total=False):
     schema: SchemaText
     properties: dict[str, Any]  # null removes one
     partitioning: list[Json]
-    partitioned: bool
     retyped: list[list[str]]
     replace: bool
     loaded: bool  # Spark has just loaded the table to overwrite it

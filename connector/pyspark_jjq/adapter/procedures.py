@@ -13,7 +13,6 @@ from pyspark_jjq.adapter.history import list_history
 from pyspark_jjq.adapter.messages import CatalogRequest, ProcedureRequest
 from pyspark_jjq.adapter.names import CHANGES, is_changes, store_of, topic_of
 from pyspark_jjq.adapter.properties import PROVIDER, properties_of
-from pyspark_jjq.errors import OLD_JAR
 from pyspark_jjq.write.partition_columns import PARTITIONED_BY, partition_columns
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -33,7 +32,7 @@ def call(request: ProcedureRequest) -> dict[str, Any]:
     if name == "find":
         return {"result": json.dumps(topic and _find(table_request, topic))}
     if name not in _PROCEDURES:
-        raise InvalidArgument(f"the catalog has no procedure {name!r}; if pyspark_jjq.Table has called it, {OLD_JAR}")
+        raise InvalidArgument(f"the catalog has no procedure {name!r}")
     if topic is None:
         raise TopicNotFound(f"table {table_request['name']!r} no longer exists")
     answer = {"result": json.dumps(_PROCEDURES[name](store_of(request), topic, **arguments))}

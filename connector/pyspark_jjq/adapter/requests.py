@@ -38,18 +38,15 @@ from pyspark_jjq.adapter.scan import QueryReader, TableReader
 from pyspark_jjq.adapter.size import spark_bytes
 from pyspark_jjq.adapter.stream import AdapterStream, MicroBatchReader, prune_columns
 from pyspark_jjq.adapter.table import CatalogTable
-from pyspark_jjq.errors import OLD_JAR
 from pyspark_jjq.options.parse import parse_source, warn_ignored
 from pyspark_jjq.read import repeated_scans
 from pyspark_jjq.source import DefaultSource
 from pyspark_jjq.write.writer import BatchWriter, StreamWriter
 
 _REFUSALS = {
-    "row_changes": "the changes of a keyed table can only be appended to, so name it outside the schema changes. For a "
-    "table without a key, write the jar again with `jjq spark-jar`",
+    "row_changes": "the changes of a keyed table can only be appended to, so name it outside the schema changes",
     "default": "a new column is null in the existing rows, so add it without DEFAULT, and then run ALTER TABLE … ALTER "
     "COLUMN … SET DEFAULT",
-    "delete": deletes.NOT_EXACT,
     "metadata": "MERGE cannot use the metadata columns of its target; select them from that table in the USING query",
     "metric_view": "the catalog stores only views of a SQL query; use CREATE VIEW … AS SELECT",
     "view_name": "Spark needs a schema in a view's name; write CATALOG.topics.NAME, or run USE CATALOG and write NAME",
@@ -79,7 +76,7 @@ def answer(text: str) -> Answer:
     if request["operation"] == "real_time_sink":
         return Answer(None, real_time.create_sink(request))
     if (read := _READS.get(request["operation"])) is None:
-        return Answer(_STATEMENTS.get(request["operation"], _STATEMENTS["refuse"])(request))
+        return Answer(_STATEMENTS[request["operation"]](request))
     return across_replacements(lambda: read(request))
 
 
@@ -90,7 +87,7 @@ def writer(request: WriteRequest) -> BatchWriter | StreamWriter:
 
 
 def _refuse_statement(request: CatalogRequest) -> None:
-    raise InvalidArgument(_REFUSALS.get(request.get("statement", ""), OLD_JAR))
+    raise InvalidArgument(_REFUSALS[request["statement"]])
 
 
 def _create_reader(request: ReadRequest) -> tuple[QueryReader, dict[str, Any], Topic | None]:

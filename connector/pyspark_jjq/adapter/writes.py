@@ -51,8 +51,8 @@ def begin(request: WriteRequest) -> dict[str, Any]:
     if "draft" in request or not (can_conflict or (request.get("merges") and not table.changes)):
         return {"moment": request["moment"], "read_at": None}
     topic = target_of(request, table)
-    if request.get("overwrite") and partition_columns(topic) and "dynamic" not in request:
-        raise InvalidArgument("this jar cannot overwrite a partitioned table; write it again with `jjq spark-jar`")
+    if request.get("overwrite"):
+        partition_columns(topic)  # refuses an invalid property before the query runs
     _replaced_rows(request)  # refuses a condition before the query runs
     if "changes_rows" in request:
         check_may_change(topic)
@@ -172,9 +172,8 @@ def _format_writer(request: WriteRequest, schema: StructType) -> writer.BatchWri
         with contextlib.suppress(StoreNotFound):
             if options.topic is not None and (topic := find_topic(open_store(options.path), options.topic)):
                 statement = _format_overwrite(topic, points_of(request["reads"], topic))
-        if "session_mode" in request:  # an older jar does not send it
-            mode = options.partition_overwrite_mode or request["session_mode"]
-            statement = replace(statement, is_dynamic=is_dynamic(mode), time_zone=request.get("time_zone"))
+        mode = options.partition_overwrite_mode or request["session_mode"]
+        statement = replace(statement, is_dynamic=is_dynamic(mode), time_zone=request.get("time_zone"))
     query_ids = request.get("running_queries", ())
     return writer.BatchWriter(raw_options, schema, overwrite, statement, running_query_ids=query_ids)
 
@@ -268,11 +267,7 @@ def _writer_options(request: WriteRequest) -> dict[str, str]:
     if "offset_log" not in request:
         return sink_options_of(request)
     log_entry = request["offset_log"].encode()
-    logged_batch = LoggedBatch.parse(
-        log_entry, request.get("checkpoint", ""), has_state=request.get("has_state", False)
-    )
-    if "checkpoint" not in request:  # an older jar does not report state, without which nobody may resume the offsets
-        logged_batch = LoggedBatch(logged_batch.digest)
+    logged_batch = LoggedBatch.parse(log_entry, request["checkpoint"], has_state=request.get("has_state", False))
     return sink_options_of(request) | {SOURCE_OPTION: logged_batch.to_option()}
 
 

@@ -1,4 +1,4 @@
-"""`python -m pyspark_jjq.host LINK_VERSION SPARK_VERSION SPARK_PATH`, which Host.java runs."""
+"""`python -m pyspark_jjq.host JAR_RELEASE SPARK_VERSION SPARK_PATH`, which Host.java runs."""
 
 from __future__ import annotations
 
@@ -10,8 +10,7 @@ import signal
 import sys
 from pathlib import Path
 
-from pyspark_jjq.adapter import SERVED_VERSIONS
-from pyspark_jjq.errors import OLD_JAR
+from pyspark_jjq.adapter.release import JAR_RELEASE_VARIABLE, UNNAMED_RELEASE
 
 
 def _has_pyspark(version: str) -> bool:
@@ -20,12 +19,12 @@ def _has_pyspark(version: str) -> bool:
     return file is not None and file.is_file() and version in file.read_text().replace("'", '"').split('"')
 
 
-def main(link_version: str, spark_version: str, spark_path: str) -> None:
+def main(jar_release: str, spark_version: str, spark_path: str) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl+C in a shell or notebook reaches the whole process group
     faulthandler.enable()
     logging.basicConfig(format="%(levelname)s %(name)s: %(message)s")  # the lines go into Spark's log
-    if link_version not in SERVED_VERSIONS:
-        sys.exit(OLD_JAR)
+    # The children refuse another release. If the host exited instead, the format would go on without the adapter.
+    os.environ[JAR_RELEASE_VARIABLE] = UNNAMED_RELEASE if jar_release.isdecimal() else jar_release
     if not _has_pyspark(spark_version):  # Spark's own copy is a zip file, which Python compiles at every start
         sys.path[:0] = filter(None, spark_path.split(os.pathsep))
 

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import pickle
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 import pyarrow as pa
 from pyspark.sql.datasource import DataSourceReader, InputPartition
@@ -34,12 +33,7 @@ class DriverCalls:
 
         The JVM cannot hold Python objects, so messages carry readers, writers and tasks as pickled bytes.
         """
-        runs_jobs = message.value.pop("runs_jobs", False)  # an older jar does not
         request: WriteRequest = message.value
-
-        def corrections_at(find_path: Callable[[], str]) -> contextlib.AbstractContextManager[None]:
-            return using_executors(self._link, find_path) if runs_jobs else contextlib.nullcontext()
-
         match request["operation"]:
             case "tasks":
                 reader: DataSourceReader = message.load(0)
@@ -55,12 +49,12 @@ class DriverCalls:
                 outputs = [message.load(index) for index in range(1, len(message.attachments))]
                 if request.get("has_empty_source"):
                     writes.forget_empty_merge(writer)
-                with corrections_at(lambda: writer.options.path):
+                with using_executors(self._link, lambda: writer.options.path):
                     getattr(writer, step)(outputs, *([request["batch"]] if "batch" in request else []))
                 return Message()
             case operation if operation.startswith("stream_"):
                 return self._answer_stream(message.value)
-        with corrections_at(lambda: CatalogOptions(request["store"]).location()):
+        with using_executors(self._link, lambda: CatalogOptions(request["store"]).location()):
             answer = requests.answer(json.dumps(request))
         if isinstance(answer.attachment, AdapterStream):
             self._stream = answer.attachment

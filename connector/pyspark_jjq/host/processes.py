@@ -29,6 +29,7 @@ import pyarrow as pa
 
 from jjq.backends import preload
 from pyspark_jjq import store_cache
+from pyspark_jjq.adapter.release import JAR_RELEASE_VARIABLE, check_jar_release
 from pyspark_jjq.host.driver import DriverCalls
 from pyspark_jjq.host.link import Link, Message
 from pyspark_jjq.host.tasks import TaskCalls
@@ -190,6 +191,7 @@ def _serve_link(connection: socket.socket, calls_class: type[DriverCalls | TaskC
         if message.value["operation"] == "threads":
             _set_threads(message.value["threads"])
             return Message()
+        check_jar_release(os.environ[JAR_RELEASE_VARIABLE])
         if not calls.has_state:
             open_stores.enter_context(store_cache.keeping_open())
         try:

@@ -11,7 +11,6 @@ from pyspark.sql import DataFrame, SparkSession
 
 from jjq import InvalidArgument
 from jjq.base.checks import short_repr
-from pyspark_jjq.errors import OLD_JAR
 from pyspark_jjq.registration import CATALOG_CLASS
 from pyspark_jjq.tables.sql_text import parse_name, quote_name
 
@@ -80,12 +79,7 @@ class CatalogName:
     def run(self, procedure: str, **arguments: Any) -> DataFrame:
         """Run a procedure. On Spark Connect 4.0, each action on the result runs it again."""
         text = json.dumps({"namespace": self.namespace, "name": self.name, **arguments})
-        try:
-            return self.spark.sql(f"CALL {quote_name(self.catalog, 'system', procedure)}(X'{text.encode().hex()}')")
-        except AnalysisException as error:
-            if "does not support procedures" in str(error):
-                raise InvalidArgument(OLD_JAR) from None
-            raise
+        return self.spark.sql(f"CALL {quote_name(self.catalog, 'system', procedure)}(X'{text.encode().hex()}')")
 
 
 def _catalog_class(spark: SparkSession, catalog: str) -> str | None:

@@ -1,6 +1,6 @@
 /**
- * The adapter, which passes Spark's calls on to Python. Python has all the rules. Settings and
- * other releases name the classes of this package, so they must stay here.
+ * The adapter, which passes Spark's calls on to Python. Python has all the rules. Settings name the
+ * class Catalog, so it must stay here.
  *
  * <p>Janino compiles the adapter, so it uses no lambdas, and casts the results of generic methods.
  * It also generates no bridge methods, so readers and writers have the type argument Object. Only

@@ -109,11 +109,8 @@ public final class TopicTable extends BaseTable
   public Transform[] partitioning() {
     String[] names =
         (String[]) (Object) Call.JSON.convertValue(description.get("partitioning"), String[].class);
-    String[] periods = new String[names.length]; // an older host sends none
-    if (description.has("periods")) {
-      periods =
-          (String[]) (Object) Call.JSON.convertValue(description.get("periods"), String[].class);
-    }
+    String[] periods =
+        (String[]) (Object) Call.JSON.convertValue(description.get("periods"), String[].class);
     Transform[] transforms = new Transform[names.length];
     for (int i = 0; i < transforms.length; i++) {
       String quoted = "`" + names[i].replace("`", "``") + "`";

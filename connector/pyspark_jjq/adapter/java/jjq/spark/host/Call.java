@@ -29,7 +29,7 @@ public final class Call {
       throws IOException {
     Link link = Host.link(interpreter, Host.DRIVER, Host.DRIVER);
     try {
-      Link.Reply reply = link.call(request.deepCopy().put("runs_jobs", true), attachments);
+      Link.Reply reply = link.call(request, attachments);
       while (reply.asksForJob) {
         reply = RewriteJob.run(interpreter, link, reply.attachments);
       }

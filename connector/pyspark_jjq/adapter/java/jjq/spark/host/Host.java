@@ -34,7 +34,7 @@ public final class Host {
   public static final String TASK = "task";
 
   private static final String LOG = "log";
-  private static final String LINK_VERSION = "2"; // see adapter/__init__.py
+  private static final String RELEASE = "@RELEASE@"; // jar.py fills it in
   private static final String READY = "jjq host listens in ";
   private static final long CHECK_MS = 200;
   private static final long IDLE_NS = TimeUnit.MINUTES.toNanos(30); // without any link
@@ -126,7 +126,7 @@ public final class Host {
           artifacts = new File(Artifacts.root(), "jjq-artifacts-" + java.util.UUID.randomUUID());
           Artifacts.copy(files, artifacts);
         }
-        process = interpreter.command(artifacts, LINK_VERSION).start();
+        process = interpreter.command(artifacts, RELEASE).start();
       } catch (IOException error) {
         failure = error.getMessage();
         FileUtils.deleteQuietly(artifacts);
@@ -196,8 +196,9 @@ public final class Host {
       throw new IOException(
           "jjq's Python host cannot start: "
               + failure
-              + "; point PYSPARK_PYTHON at a Python with this"
-              + " version of jjq, or use format(\"jjq\") and set spark.jjq.formatAdapter to false");
+              + "; point PYSPARK_PYTHON at a Python with jjq "
+              + RELEASE
+              + ", or use format(\"jjq\") and set spark.jjq.formatAdapter to false");
     }
     Link link = takeIdle(pool);
     if (link == null) {

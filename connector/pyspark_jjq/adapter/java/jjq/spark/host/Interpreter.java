@@ -154,7 +154,7 @@ public final class Interpreter implements Serializable {
   }
 
   /** The command of a host. Its folder and search path are those of Spark's own workers. */
-  ProcessBuilder command(File artifacts, String linkVersion) {
+  ProcessBuilder command(File artifacts, String release) {
     File files = artifacts == null ? Artifacts.root() : artifacts;
     ProcessBuilder command =
         new ProcessBuilder(
@@ -162,7 +162,7 @@ public final class Interpreter implements Serializable {
               python,
               "-m",
               "pyspark_jjq.host",
-              linkVersion,
+              release,
               org.apache.spark.package$.MODULE$.SPARK_VERSION(),
               PythonUtils.sparkPythonPath()
             });

@@ -12,6 +12,7 @@ with jjq.open("data/jjq") as store:
 
 import typing as _typing
 
+from jjq.base.release import VERSION as _VERSION
 from jjq.errors import (
     BrokerUnavailable,
     ChannelNotFound,
@@ -55,8 +56,6 @@ from jjq.errors import (
 )
 
 if _typing.TYPE_CHECKING:
-    from types import ModuleType
-
     from jjq.access.read_point import ReadPoint
     from jjq.access.stage import Stage
     from jjq.access.topic_log import TopicReader
@@ -90,14 +89,11 @@ if _typing.TYPE_CHECKING:
     from jjq.reports import BrokerInfo, DeltaExport, LostRange, MaintenanceReport, Problem, RepairReport, VerifyReport
     from jjq.store import Store, connect
     from jjq.store import open_store as open  # noqa: A004 - used as jjq.open
-
-    def __getattr__(name: str) -> ModuleType: ...  # the module paths of release 0.1.0
-
 else:
     from jjq._exports import list_names as __dir__  # noqa: F401
     from jjq._exports import load_export as __getattr__  # noqa: F401
 
-__version__ = "0.18.0.dev0"
+__version__ = _VERSION
 
 __all__ = [
     "BrokerInfo",

@@ -9,7 +9,6 @@ from typing import Any
 
 import jjq.api.produce.open_producers  # registers its exit handler before the program's, so that it runs after them
 import jjq.base.clock  # noqa: F401 - keeps the real clock before a test can replace it
-from jjq._aliases import ALIASES
 from jjq.base.imports import late_import
 
 _NAMES_BY_MODULE = {
@@ -40,7 +39,7 @@ _MODULES = ("config", "model", "pipe_settings", "reports", "start", "store")
 
 def load_export(name: str) -> Any:
     """Import an attribute of `jjq`. Later lookups find it in the package and do not come here."""
-    if name not in EXPORTS and name not in _MODULES and f"jjq.{name}" not in ALIASES:
+    if name not in EXPORTS and name not in _MODULES:
         raise AttributeError(f"module 'jjq' has no attribute {name!r}")
     with late_import():
         if name not in EXPORTS:

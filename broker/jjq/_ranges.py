@@ -16,6 +16,3 @@ class PositionRange:
     start: int
     end: int
     timestamp: int | None
-
-
-PositionRange.__module__ = "jjq.model"  # the name in pickles

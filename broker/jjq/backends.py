@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from jjq.storage.contracts import Storage
 
 # What each kind of store, and the reads and writes of Spark, would import on first use.
+_EVERY_STORE = ("pyarrow.compute", "jjq.store", "jjq.plans.corrections")
 _EMBEDDED = ("jjq.engine.backend", "jjq.engine.consume.tail", "jjq.engine.maintenance.run", "jjq.format.check")
 _PRELOADED = {
     "directory": (*_EMBEDDED, "jjq.directory.storage", "jjq.directory.archive.archiver", "jjq.directory.housekeeping"),
@@ -79,7 +80,7 @@ def preload(*kinds: str) -> None:
     """
     _silence_grpc()
     with late_import():
-        for name in ("pyarrow.compute", *(name for kind in kinds or _PRELOADED for name in _PRELOADED[kind])):
+        for name in (*_EVERY_STORE, *(name for kind in kinds or _PRELOADED for name in _PRELOADED[kind])):
             with contextlib.suppress(ImportError, JjqError):
                 importlib.import_module(name)
 

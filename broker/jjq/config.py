@@ -11,7 +11,6 @@ from typing import Any
 
 from jjq.base.checks import check_bool, check_int, parse_size, short_repr
 from jjq.base.clock import format_duration, parse_duration
-from jjq.base.pickling import loads_older_pickles
 from jjq.base.suggestions import did_you_mean
 from jjq.errors import Hint, InvalidArgument
 from jjq.model import check_name
@@ -41,7 +40,6 @@ _MAX_COMMENT_BYTES = 64 << 10  # every refresh of a topic reads them
 Duration = timedelta | str | int | float | None
 
 
-@loads_older_pickles
 @dataclass(frozen=True, kw_only=True, slots=True)
 class TopicConfig:
     """Settings of a topic. A limit of `None` means unlimited.

@@ -22,7 +22,6 @@ from jjq.base.names import is_hidden as is_hidden
 from jjq.base.names import is_replaced as is_replaced
 from jjq.base.names import replaced_name as replaced_name
 from jjq.base.names import visible_name as visible_name
-from jjq.base.pickling import loads_older_pickles
 from jjq.classes.instances import to_instance
 from jjq.errors import InvalidArgument
 from jjq.history.queries import QueryInfo
@@ -168,7 +167,6 @@ class PartitionLag:
     lost: int
 
 
-@loads_older_pickles
 @dataclass(frozen=True, slots=True)
 class Segment:
     """One file of a partition, as described by the catalog or, for the active file, by its index.
@@ -198,7 +196,6 @@ class Segment:
         return self.end - self.base
 
 
-@loads_older_pickles
 @dataclass(frozen=True, slots=True)
 class SegmentInfo:
     """A segment as listed by `Topic.segments`. Times are in microseconds, and `bytes` is the size on disk.
@@ -231,7 +228,6 @@ class SegmentInfo:
         return asdict(self)
 
 
-@loads_older_pickles
 @dataclass(frozen=True, slots=True)
 class Slice:
     """The records `[start, end)` of one partition, with a hint about their file.
@@ -451,7 +447,6 @@ class Commit:
         return sum(end - start for topic in self.positions.values() for start, end in topic.values())
 
 
-@loads_older_pickles
 @dataclass(frozen=True, slots=True)
 class WriterInfo:
     """An exactly-once writer, with its Spark query (if any) and its last batch. `updated_at` is in microseconds."""

@@ -7,7 +7,6 @@ from typing import Any, Self
 from urllib.parse import urlsplit
 
 from jjq.base.checks import check_bool, check_int, short_repr
-from jjq.base.pickling import loads_older_pickles
 from jjq.base.suggestions import did_you_mean
 from jjq.errors import InvalidArgument
 from jjq.model import EPHEMERAL, check_name
@@ -147,7 +146,6 @@ class PipeSettings(Decoding):
         return self.on_error
 
 
-@loads_older_pickles
 @dataclass(frozen=True, slots=True)
 class PipeInfo:
     """A pipe's settings and progress.

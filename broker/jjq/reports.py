@@ -8,7 +8,6 @@ from typing import Any
 
 from jjq.base.checks import counted, format_bytes
 from jjq.base.clock import format_iso
-from jjq.base.pickling import loads_older_pickles
 
 _REPAIR = "`jjq repair`"
 RUN_REPAIR = f"Run {_REPAIR}"
@@ -133,10 +132,6 @@ class MaintenanceReport:
     cold_deleted: int = 0
     snapshots: int = 0
     snapshot_bytes: int = 0
-
-    def __setstate__(self, state: tuple[None, dict[str, Any]]) -> None:
-        """A pickle from an earlier version lacks the later fields."""
-        MaintenanceReport.__init__(self, **state[1])
 
     def to_dict(self) -> dict[str, Any]:
         return asdict(self)
@@ -280,7 +275,6 @@ class BackupReport:
 _URL_FIELDS = ("flight", "http", "nsq")
 
 
-@loads_older_pickles
 @dataclass(frozen=True, slots=True)
 class BrokerInfo:
     """A live broker of a shared store. The URL of a protocol that it does not serve is None."""

@@ -36,7 +36,7 @@ def test_imports_help_and_a_first_open_load_only_what_they_need(tmp_path):
         f"jjq.open({str(tmp_path)!r}, maintenance=False).close()",
     )
     assert {name for name in plain if name.startswith("jjq.")} == {
-        *("jjq._aliases", "jjq._exports", "jjq._ranges", "jjq.errors"),
+        *("jjq._exports", "jjq._ranges", "jjq.errors"),
         *("jjq.api", "jjq.api.produce", "jjq.api.produce.open_producers"),
         *("jjq.base", "jjq.base.checks", "jjq.base.clock", "jjq.base.forks", "jjq.base.imports", "jjq.base.urls"),
     }

@@ -387,3 +387,11 @@ def test_name_taken_and_released_during_creation_can_be_used(
     made = store.topic_on_first_use("t", lambda _: None) if first_use else store.create_topic("t", exist_ok=True)
     assert files.remove_dir is remove_dir
     assert store.topic("t").id == made.id
+
+
+@pytest.mark.embedded
+def test_create_topics_can_be_turned_off_after_opening(store):
+    store.topic_on_first_use("a", lambda topic: topic.push(b"v"))
+    store.create_topics = False
+    with pytest.raises(jjq.TopicNotFound):
+        store.topic_on_first_use("b", lambda topic: topic.push(b"v"))

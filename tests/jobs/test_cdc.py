@@ -1,7 +1,6 @@
 """Applying Debezium's events to a keyed topic, without Spark."""
 
 import base64
-import pkgutil
 import random
 import uuid
 from decimal import Decimal
@@ -315,18 +314,3 @@ def test_unsuitable_topics_are_rejected(store):
     for source, output in (("typed", "orders"), ("events", "typed"), ("events", "events")):
         with pytest.raises(jjq.InvalidArgument):
             Replica(store, source, output)
-
-
-@pytest.mark.parametrize(
-    "path",
-    [
-        "alterations:Alterations",
-        "columns:column_of",
-        "events:Decoder",
-        "history:History",
-        "notes:Notes",
-        "replica:Replica",
-    ],
-)
-def test_released_modules_can_be_imported(path):
-    assert pkgutil.resolve_name(f"pyspark_jjq.debezium.{path}").__name__ == path.partition(":")[2]

@@ -85,11 +85,12 @@ def test_small_fetches_keep_their_budget_and_decompress_a_batch_once(store):
     assert decode.call_count == 1
 
 
-def test_exist_ok_accepts_what_it_accepted_before_the_default_changed(store):
+def test_exist_ok_checks_the_compression_only_if_it_is_given(store):
     store.create_topic("old", compression=None)
     store.create_topic("new")
     assert store.create_topic("old", exist_ok=True).config.compression is None
-    assert store.create_topic("new", exist_ok=True, compression=None).config.compression == "zstd"
+    with pytest.raises(jjq.InvalidArgument):
+        store.create_topic("new", exist_ok=True, compression=None)
     with pytest.raises(jjq.InvalidArgument):
         store.create_topic("old", exist_ok=True, compression="zstd")
 

@@ -8,7 +8,6 @@ from dataclasses import dataclass, field, fields, replace
 from typing import Protocol
 
 from jjq.base.checks import check_int, short_repr
-from jjq.base.pickling import loads_older_pickles
 from jjq.config import EMPTIED
 from jjq.errors import InvalidArgument
 from jjq.model import LogPosition, PartitionOffsets, TopicRow, is_id
@@ -21,7 +20,6 @@ class _Topic(Protocol):
     def offsets(self) -> list[PartitionOffsets]: ...
 
 
-@loads_older_pickles
 @dataclass(frozen=True, slots=True)
 class ReadPoint:
     """Where a topic ended when a writer read it, for the `read_at` of `Store.commit`.
@@ -31,7 +29,7 @@ class ReadPoint:
 
     topic_id: str
     topic: str
-    places: tuple[tuple[int, int], ...]  # plain tuples, as in released reprs and pickles
+    places: tuple[tuple[int, int], ...]
     emptied_at: int
     # The sum of the start offsets, and the time of the last redaction. The JSON of earlier releases lacks the sum.
     removed: int | None = field(default=None, kw_only=True, compare=False, repr=False)

@@ -149,8 +149,6 @@ class TopicState:
             self._move_to_successor()
         return self._source is not source
 
-    follow = _switch  # its released name
-
     def _move_to_successor(self) -> None:
         """Points the handle at the topic's successor, if any. Subclasses that have a log implement this."""
 

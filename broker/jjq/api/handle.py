@@ -27,7 +27,7 @@ class AsyncClosing(ABC):
 
 
 class HidesInternals:
-    """Keeps the members that only jjq calls out of `dir` and tab completion. They were released, so they still work."""
+    """Keeps the members that only jjq calls out of `dir` and tab completion."""
 
     _internal: ClassVar[frozenset[str]] = frozenset()
 

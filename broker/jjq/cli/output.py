@@ -19,8 +19,6 @@ if TYPE_CHECKING:
 
 _AGES = ((86_400 * 2, 86_400, "d"), (3_600 * 2, 3_600, "h"), (60 * 2, 60, "min"))
 
-safe = escape_controls  # for copies of the example jobs of 0.2.0
-
 
 def size(count: float | None) -> str:
     return "-" if count is None else format_bytes(count)

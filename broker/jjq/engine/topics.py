@@ -166,11 +166,6 @@ def create(
             # Any earlier schema is accepted, so that the topic's creator keeps working after schema changes.
             requested_schema = None
     requested_settings = {setting: getattr(config, setting) for setting in normalise_settings(settings)}
-    asks_for_plain_files = "compression" in requested_settings and config.compression is None
-    if asks_for_plain_files and existing_row.config.get("compression") == DEFAULT_COMPRESSION:
-        # None used to be the default, so a program may name it for a topic that was created without the setting.
-        del requested_settings["compression"]
-        _log.warning("topic %r exists, and keeps its zstd compression; alter the topic to turn that off", name)
     _check_same_definition(existing_row, partitions, requested_schema, requested_settings)
     if existing_row.config.get(FROM_PUBLISH):  # now it is ephemeral on purpose
         alter(context, state_of(context, existing_row), None, None, {"ephemeral": True})

@@ -88,6 +88,3 @@ class TopicRow:
     def last_visible_as(self) -> str | None:
         """The name that a replaced topic had when it was replaced. None if version 0.5.0 renamed it, or repair lost that."""
         return visible_name(self.name) if self.swap.swapped_at == self.named_at else self.swap.last_visible_as
-
-
-TopicRow.__module__ = "jjq.model"  # the name in pickles

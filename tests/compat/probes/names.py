@@ -19,23 +19,12 @@ from tests.compat.harness import LATEST, broker
 from tests.compat.probes.library import TABLE, plain
 
 MODULE_NAMES = {
-    "jjq.batch": "PushFuture",
-    "jjq.channel": "Channel Delivery",
     "jjq.cli": "main",
-    "jjq.clock": "parse_instant",
     "jjq.config": "TopicConfig",
-    "jjq.hints": "did_you_mean",
     "jjq.migration": "migrate upgrade",
     "jjq.model": "check_name PositionRange",
-    "jjq.objects": "ObjectInfo",
-    "jjq.producer": "Producer",
-    "jjq.pubsub": "PubSub",
     "jjq.recovery": "backup repair restore restore_backup verify",
     "jjq.reports": "LostRange MaintenanceReport Problem RepairReport VerifyReport",
-    "jjq.staging": "Stage",
-    "jjq.subscriber": "Subscriber",
-    "jjq.topic": "Topic",
-    "jjq.values": "counted",
     "jjq_command": "main",
     "pyspark_jjq": "DefaultSource Table decode lookup register register_catalog write_batches",
     "pyspark_jjq.testing": "topics Topics",
@@ -148,13 +137,13 @@ def live_objects(directory: Path, backend: str) -> Iterator[dict[str, Any]]:
             "jjq:TopicOffsets": store.offsets()["log"],
             "jjq:WriterInfo": store.writers()[0],
             "jjq.config:TopicConfig": topic.config,
-            "jjq.objects:ObjectInfo": store.list_objects()[0],
+            "jjq:ObjectInfo": store.list_objects()[0],
             "jjq.reports:MaintenanceReport": store.maintain(),
             "jjq.reports:VerifyReport": store.verify(),
-            "jjq.staging:Stage": stage,
-            "jjq.pubsub:PubSub": enter(contextlib.closing(store.pubsub())),
-            "jjq.producer:Producer": producer,
-            "jjq.batch:PushFuture": producer.push("log", b"c"),
+            "jjq:Stage": stage,
+            "jjq:PubSub": enter(contextlib.closing(store.pubsub())),
+            "jjq:Producer": producer,
+            "jjq:PushFuture": producer.push("log", b"c"),
         }
 
 
@@ -219,7 +208,7 @@ def examples() -> dict[str, Any]:
 
 def pickles(directory: Path) -> dict[str, Any]:
     with live_objects(directory, "embedded") as objects:
-        modules = ("jjq.model", "jjq.config", "jjq.objects")
+        modules = ("jjq.model", "jjq.config")
         values = {path: each for path, each in objects.items() if type(each).__module__ in modules}
     values["jjq:SegmentInfo"] = dataclasses.replace(values["jjq:SegmentInfo"], path="segment.arrows")
     values["jjq:BrokerInfo"] = jjq.BrokerInfo("id", "jjq://a:1", "http://a:2", "nsq://a:3", str(LATEST), 4, 5, 6)

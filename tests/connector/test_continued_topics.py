@@ -21,11 +21,11 @@ from tests.support.writers import run_task
 # ruff: noqa: F811
 
 
-@pytest.fixture(params=["from zero", "with offsets"])
+@pytest.fixture(params=["no consumer", "consumer"])
 def topic(store, request):
     created = store.create_topic("t", schema={"id": int}, partitions=2, sync="none")
     push(store, 1, 2, 3, 4)
-    if request.param == "with offsets":
+    if request.param == "consumer":
         store.create_subscriber("t", "consumer", start="latest")
     return created
 

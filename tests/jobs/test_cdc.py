@@ -308,6 +308,15 @@ def test_lost_output_or_lost_events_are_reported(store):
     assert current(store) == [(1, 1, "a"), (2, 1, "a")]
 
 
+def test_corrected_source_has_lost_no_events(store):
+    table = table_of(store)
+    table.topic.push_many(["unreadable"], partition=0)
+    table.insert(id=1, n=1, note="a")
+    store.delete_rows(table.topic.name, "value = 'unreadable'")
+    Query(store).run()
+    assert current(store) == [(1, 1, "a")]
+
+
 def test_unsuitable_topics_are_rejected(store):
     store.create_topic("events")
     store.create_topic("typed", schema=pa.schema([("id", pa.int32())]))

@@ -42,8 +42,13 @@ def original_start_offsets(row: TopicRow) -> Sequence[int]:
     return row.config.get(ORIGINAL_STARTS) or initial_start_offsets(row)
 
 
+def has_had_records(row: TopicRow, end_offsets: Iterable[int]) -> bool:
+    """Returns whether the topic had a record before these end offsets, even one that has been removed since."""
+    return sum(end_offsets) > sum(original_start_offsets(row))
+
+
 def numbered_from(row: TopicRow) -> Sequence[int]:
-    """Returns the first offsets of a topic that replaced all rows of one with stable offsets. Others give none."""
+    """Returns the first offsets of a topic that replaced all rows of another. Others give none."""
     continuation = row.swap.continuation
     return original_start_offsets(row) if continuation and not continuation.first_removed else ()
 

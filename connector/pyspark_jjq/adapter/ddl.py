@@ -18,6 +18,7 @@ from jjq import (
 )
 from jjq.columns.evolution import merge_schemas
 from jjq.plans.plan import Swap
+from jjq.scans.history import has_had_records
 from pyspark_jjq.adapter.definition import (
     LENGTH_KEY,
     accepted_format,
@@ -250,7 +251,7 @@ def alter(request: CatalogRequest) -> dict[str, Any]:
         return describe(request, store.alter_topic(topic.name, **_column_changes(old_columns, new_columns), **settings))
     except SchemaMismatch as error:
         point = ReadPoint.of(topic)
-        if not table.typed or any(point.ends.values()):
+        if not table.typed or has_had_records(topic.row, point.ends.values()):
             raise SchemaMismatch(f"{error.message}. {_REWRITE_ADVICE}") from None
     # A table without records can take any columns. Declarative pipelines truncate a table and then alter it.
     plan = Swap.begin(store, topic.name, "overwrite", point, schema=new_columns, **settings)

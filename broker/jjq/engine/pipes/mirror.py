@@ -38,6 +38,7 @@ from jjq.engine.pipes import gaps
 from jjq.engine.pipes.source_position_columns import SOURCE_POSITION, SOURCE_TOPIC
 from jjq.errors import InvalidArgument, SchemaMismatch
 from jjq.pipe_settings import PipeSettings
+from jjq.scans.history import has_had_records
 
 _OWN_COLUMNS = (DELETED, RESCUED.name, *SOURCE_COLUMNS.names)
 _AFTER_DEAD_LETTER = (
@@ -120,7 +121,9 @@ class Mirror:
         key = target.key if target else self._settings.key
         if not key:
             key = next((event.key_names for event in events if event.key_names), ())
-        may_have_rows = state.get("tables") or (target and any(offsets.end for offsets in target.offsets()))
+        may_have_rows = state.get("tables") or (
+            target and has_had_records(target.row, (offsets.end for offsets in target.offsets()))
+        )
         stored_table = target if may_have_rows else None
         allows_changes = bool(self._settings.allow_new_columns)
         described_events = [event for event in events if event.sent_columns]

@@ -126,12 +126,13 @@ def test_topics_are_replaced_reverted_and_renamed(front: RunningServer) -> None:
     assert (new["name"], new["records"], new["config"]["comment"], new["replaced"]["id"]) == ("t", 1, "c", old.id)
     front.store.topic("t").push(b"more")
     assert front.code("POST", "/api/topics/t/revert") == (409, "commit_conflict")
-    assert front.json("POST", "/api/topics/t/revert?force=true")["id"] == old.id
+    reverted = front.json("POST", "/api/topics/t/revert?force=true")
+    assert (reverted["records"], reverted["config"]["comment"]) == (0, old.config.comment)
     listed = front.json("GET", "/api/topics/t/versions?limit=2")["versions"]
     assert [version["operation"] for version in listed] == ["revert", "push"]
     front.json("DELETE", "/api/topics/t/replaced", status=204)
     assert "replaced" not in front.json("POST", "/api/topics/t/rename", json={"name": "u"})
-    assert front.store.topic("u").id == old.id
+    assert front.store.topic("u").id == reverted["id"]
     for method, expected in (("PUT", ["sales"]), ("DELETE", [])):
         front.json(method, "/api/namespaces/sales", status=204)
         assert front.json("GET", "/api/namespaces") == {"namespaces": expected}

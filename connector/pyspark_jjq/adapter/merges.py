@@ -22,6 +22,7 @@ from jjq.filters.predicates import Predicate
 from jjq.filters.value_sets import one_of_table
 from jjq.format.snapshots import BATCH_ROWS as SNAPSHOT_BATCH_ROWS
 from jjq.scans.dividing import plan_pieces
+from jjq.scans.history import initial_start_offsets
 from jjq.scans.scan import Scan
 from jjq.scans.source import LogAccess
 from jjq.storage.disk_cache import DISK
@@ -76,7 +77,7 @@ def describe_target(request: ReadRequest) -> dict[str, Any]:
             with contextlib.suppress(ValueError):  # it is CHAR, or has a collation
                 comparable_column([field.name], {field.name: field})
                 comparable_names.append(field.name)
-    record_count = sum(bounds.end for bounds in with_retries(topic.offsets))
+    record_count = sum(bounds.end for bounds in with_retries(topic.offsets)) - sum(initial_start_offsets(topic.row))
     return {
         "key": list(topic.key or ()) if table.latest else [],
         "comparable": comparable_names,

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 import pyarrow as pa
 
 import jjq
+from jjq.access.offset_translation import translate
 from jjq.columns.declared_key import DELETED
 from jjq.config import has_bases
 from jjq.debezium.alterations import Alterations, Columns
@@ -176,7 +177,11 @@ class Replica:
         source = self._store.topic(self._source)
         offsets = source.offsets()
         has_base = has_bases(source.row.config)  # a stream starts with the base
-        if batch_id == 0 and not (self._skip_lost or has_base) and any(bounds.start for bounds in offsets):
+        # A correction or replacement also raises the start, but a read from offset 0 then goes on there.
+        has_lost_start = any(
+            translate(source.row, None, bounds.partition, 0).offset < bounds.start for bounds in offsets
+        )
+        if batch_id == 0 and not (self._skip_lost or has_base) and has_lost_start:
             raise jjq.DataLoss(
                 f"the first records of topic {self._source!r} have been removed, so rows would be missing; pass "
                 "--skip-lost to continue without those rows, and take a new snapshot to bring them back"

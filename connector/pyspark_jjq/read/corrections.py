@@ -26,13 +26,13 @@ from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read import ranges
 from pyspark_jjq.read.added_rows import first_added_offsets
 from pyspark_jjq.read.offsets import StreamOffsets, StreamPosition, TopicPositions
-from pyspark_jjq.read.stable_offsets import (
+from pyspark_jjq.read.stream_losses import FEED_NEEDS_KEY, START_OVER, StreamLosses
+from pyspark_jjq.read.translation import (
     find_retained_topic,
     first_retained_successor,
     translate_offsets,
     translate_positions,
 )
-from pyspark_jjq.read.stream_losses import FEED_NEEDS_KEY, START_OVER, StreamLosses
 from pyspark_jjq.stores import TopicView, find_topic, open_store, pinned_topic, view_of
 
 _OPTION = "skipChangeCommits"
@@ -305,7 +305,7 @@ class SkippedCorrections:
         """Yield each stretch with unread records, and the topic to read it from, up to the stretch of `goal_id`.
 
         A stretch has the records appended between two replacements. If its topic is gone, a successor supplies them.
-        Nothing is yielded if neither the versions nor stable offsets lead from `start` to `goal_id`.
+        Nothing is yielded if neither the versions nor the kept offsets lead from `start` to `goal_id`.
         """
         goal_topic = find_retained_topic(self._options.path, goal_id)
         if goal_topic is None:

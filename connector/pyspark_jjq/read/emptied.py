@@ -10,7 +10,7 @@ import logging
 from collections.abc import Mapping
 
 from jjq import TopicDeleted
-from jjq.scans.history import emptied_at
+from jjq.scans.history import emptied_at, initial_start_offsets
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read.offsets import StreamOffsets, StreamPosition
 from pyspark_jjq.read.ranges import LossPolicy
@@ -56,12 +56,9 @@ def report_if_emptied(
         row = open_store(options.path).topic_by_id(view.id).row
         if any(offset > emptied_at(row, p) for p, offset in offsets.items()):
             return
-        continuation = row.swap.continuation
-        start_offsets = continuation.starts if options.skip_change_commits and continuation else ()
-        start_moved_by_correction = all(
-            p < len(start_offsets) and emptied_at(row, p) == start_offsets[p] for p in offsets
-        )
-        if start_moved_by_correction:
+        # A corrected or replaced topic can begin above offset 0, although it was never emptied.
+        initial_offsets = dict(enumerate(initial_start_offsets(row)))
+        if all(emptied_at(row, p) == initial_offsets.get(p) for p in offsets):
             return
         if options.change_feed:
             policy.report_loss(

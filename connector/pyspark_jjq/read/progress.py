@@ -27,7 +27,7 @@ from jjq.api.writer_positions import SubscriberOwner
 from jjq.model import check_name
 from pyspark_jjq.options.selection import Selection
 from pyspark_jjq.read.offsets import StreamOffsets, StreamPosition, TopicPositions
-from pyspark_jjq.read.stable_offsets import translate_positions
+from pyspark_jjq.read.translation import translate_positions
 from pyspark_jjq.stores import find_topic, open_store
 
 log = logging.getLogger("jjq.spark")

@@ -20,7 +20,7 @@ from pyspark_jjq.options.boundaries import (
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read import feed_ranges
 from pyspark_jjq.read.offsets import StreamOffsets, StreamPosition, TopicPositions
-from pyspark_jjq.read.stable_offsets import check_ranges, translate_option_offsets
+from pyspark_jjq.read.translation import check_ranges, translate_option_offsets
 from pyspark_jjq.stores import TopicView, open_store
 
 log = logging.getLogger("jjq.spark")

@@ -145,7 +145,6 @@ def test_dynamic_overwrite_of_appended_rows_warns_once(store, start, key, append
 @pytest.mark.parametrize("key", ["id", None])
 def test_table_without_current_rows_takes_any_overwrite(store, key, caplog):
     micro_batch(sink(store, key=key), [days(10, 20, 30)])
-    store.topic("t").keep_offsets()
     store.delete_rows("t", "id > 0")
     insert_into(store, days(21), partitionOverwriteMode="dynamic")()
     assert ids(store) == [21]

@@ -1,4 +1,4 @@
-"""A stream with skipChangeCommits makes its topic keep the offsets, and needs no replaced topic once it is past the rows."""
+"""A stream with skipChangeCommits needs no replaced topic once it is past the removed rows."""
 
 import json
 import random
@@ -204,7 +204,6 @@ def test_stream_gets_only_the_appends_around_rows_that_were_written_back(store, 
 
 def test_a_batch_refuses_a_saved_range_whose_records_were_replaced(store):
     old = store.topic("t")
-    old.keep_offsets()
     starts = json.dumps({"t": {bounds.partition: bounds.start for bounds in old.offsets()}})
     ends = json.dumps({"t": {bounds.partition: bounds.end for bounds in old.offsets()}})
     store.overwrite_topic("t", [{"id": 9}])

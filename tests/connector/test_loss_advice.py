@@ -64,6 +64,12 @@ def erase_bad_record(store):
     push(store, 5)
 
 
+def replace_and_erase_all_records(store):
+    store.overwrite_topic("t", [{"id": 1}, {"id": 2}, {"id": 4}])
+    store.erase_replaced("t")
+    push(store, 5)
+
+
 def test_filter_passes_a_bad_record(job):
     job.run(where="id IS NOT NULL")
     assert job.written == [1, 2, 4]
@@ -77,9 +83,11 @@ def test_filter_passes_a_deleted_record_that_the_replaced_topic_still_has(store,
     assert job.written == [1, 2, 4, 5]
 
 
-def test_query_that_already_skips_corrections_gets_the_neighbours_of_an_erased_record(store, job):
-    with pytest.raises(BadRecord):
-        job.run(skipChangeCommits=True)
+@pytest.mark.parametrize("has_skipped_before", [False, True])
+def test_query_that_skips_corrections_gets_the_neighbours_of_an_erased_record(store, job, has_skipped_before):
+    if has_skipped_before:
+        with pytest.raises(BadRecord):
+            job.run(skipChangeCommits=True)
     erase_bad_record(store)
     job.run(skipChangeCommits=True)
     assert job.written == [1, 2, 4, 5]
@@ -89,14 +97,14 @@ def test_query_that_already_skips_corrections_gets_the_neighbours_of_an_erased_r
     ("skips", "outcome", "written"), [(True, "skips", [1, 5]), (False, "repeats", [1, 1, 2, 4, 5])]
 )
 def test_error_says_what_continuing_does_after_an_erasure(store, job, skips, outcome, written):
-    erase_bad_record(store)
+    replace_and_erase_all_records(store)
     assert job.loss(skipChangeCommits=skips).details["continuing"] == outcome
     job.run(skipChangeCommits=skips, failOnDataLoss=False)
     assert job.written == written
 
 
 def test_both_remedies_for_erased_records_lose_nothing(store, job):
-    erase_bad_record(store)
+    replace_and_erase_all_records(store)
     assert "startingOffsets=earliest" in job.loss(skipChangeCommits=True).message
     job.run(failOnDataLoss=False)
     assert job.written == [1, 1, 2, 4, 5]

@@ -172,26 +172,15 @@ def test_stream_gets_a_new_day_that_is_loaded_with_timestamps(store, topic):
     assert drain(reader, at)[1] == [5, 6, 7]
 
 
-def test_stream_gets_new_rows_with_old_timestamps(store, topic):
+@pytest.mark.parametrize("had_option", [False, True])
+def test_stream_gets_new_rows_with_old_timestamps(store, topic, had_option):
     time = moment()
     push(store, 4)
-    at, _ = drain(reader := skipping(store))
+    at, _ = drain(skipping(store, skipChangeCommits=had_option))
     load_with_time(store, 5, time)
     store.erase_replaced("t")
     push(store, 6)
-    assert drain(reader, at)[1] == [5, 6]
-
-
-def test_stream_stops_at_new_rows_that_were_sorted_in_before_it_had_the_option(store, topic):
-    time = moment()
-    push(store, 4)
-    at, _ = drain(skipping(store, skipChangeCommits=False))
-    load_with_time(store, 5, time)
-    push(store, 6)
-    with pytest.raises(jjq.DataLoss):
-        drain(skipping(store), at)
-    assert drain(skipping(store, failOnDataLoss=False), at)[1] == [6]
-    assert drain(skipping(store))[1] == [1, 2, 4, 5, 6]
+    assert drain(skipping(store), at)[1] == [5, 6]
 
 
 def test_stream_gets_reverted_appends_unless_it_started_later(store, topic):

@@ -51,11 +51,9 @@ def test_rows_around_a_change_reach_a_stream(store, lake, change, partition_by):
     assert exported(store, lake) == ("none", 0)
 
 
-@pytest.mark.parametrize(("timestamps", "keeps_offsets"), [("broker", False), ("producer", True)])
-def test_delete_on_both_sides_of_the_position_repeats_nothing(store, lake, timestamps, keeps_offsets, caplog):
+@pytest.mark.parametrize("timestamps", ["broker", "producer"])
+def test_delete_on_both_sides_of_the_position_repeats_nothing(store, lake, timestamps, caplog):
     topic = store.create_topic("t", schema={"id": int, "at": "timestamp"}, timestamps=timestamps)
-    if keeps_offsets:
-        topic.keep_offsets()
     records = pa.table({"id": range(10), "at": [MOMENT] * 10})
     column = "at" if timestamps == "producer" else None
     topic.push_table(records[:5], timestamp=column)
@@ -176,9 +174,7 @@ def test_run_that_ends_between_its_commits_shows_the_whole_correction(store, lak
 @pytest.mark.parametrize("seed", range(12))
 def test_stream_gets_each_row_of_a_random_history_once(store, lake, seed):
     chance = random.Random(seed)
-    topic = store.create_topic("t", schema=SCHEMA, partitions=2, sync="none")
-    if seed % 3 == 0:
-        topic.keep_offsets()
+    store.create_topic("t", schema=SCHEMA, partitions=2, sync="none")
     seen = set()
     for step in range(24):
         store.topic("t").push_many(rows(*range(step * 4, step * 4 + 4)), partition=chance.randrange(2))

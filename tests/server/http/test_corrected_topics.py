@@ -39,8 +39,7 @@ def test_a_cursor_outlasts_any_number_of_corrections(front, monkeypatch, path):
         return front.json("GET", path, params=query | {"start": start} | ({} if "/t/" in path else {"topics": "t"}))
 
     monkeypatch.setattr("jjq.engine.swaps.continuation._EARLIER_IDS", 1)
-    (topic := front.store.create_topic("t", sync="none")).push_many(list("abxyzc"))
-    topic.keep_offsets()
+    front.store.create_topic("t", sync="none").push_many(list("abxyzc"))
     cursors = []
     for value in "xyz":
         cursors.append(page("earliest", max=1)["next"])
@@ -49,11 +48,8 @@ def test_a_cursor_outlasts_any_number_of_corrections(front, monkeypatch, path):
     assert [[record["value"] for record in page(cursor)["records"]] for cursor in cursors] == [["b", "c"]] * 3
 
 
-@pytest.mark.parametrize("keeps_offsets", [True, False])
-def test_a_waiting_read_outlasts_a_correction_only_if_that_keeps_the_offsets(front, monkeypatch, keeps_offsets):
-    (topic := front.store.create_topic("t")).push_many(list("abc"))
-    if keeps_offsets:
-        topic.keep_offsets()
+def test_a_waiting_read_outlasts_a_correction(front, monkeypatch):
+    front.store.create_topic("t").push_many(list("abc"))
 
     async def correct_and_sleep(*arguments, sleep=Listener.sleep_async):
         monkeypatch.setattr(Listener, "sleep_async", sleep)
@@ -63,34 +59,35 @@ def test_a_waiting_read_outlasts_a_correction_only_if_that_keeps_the_offsets(fro
 
     monkeypatch.setattr(Listener, "sleep_async", correct_and_sleep)
     path, query = "/api/topics/t/records", {"start": "latest", "timeout": 60}
-    if keeps_offsets:
-        page = front.json("GET", path, params=query)
-        assert [(record["offset"], record["value"]) for record in page["records"]] == [(3, "d")]
-        assert front.json("GET", path, params={"start": page["next"]})["records"] == []
-    else:
-        assert front.code("GET", path, params=query) == (410, "topic_deleted")
+    page = front.json("GET", path, params=query)
+    assert [(record["offset"], record["value"]) for record in page["records"]] == [(3, "d")]
+    assert front.json("GET", path, params={"start": page["next"]})["records"] == []
 
 
 def test_the_cursor_of_another_corrected_topic_is_refused(front, monkeypatch):
     monkeypatch.setattr("jjq.engine.swaps.continuation._EARLIER_IDS", 1)
     for name, values in (("t", "abc"), ("u", "a")):
-        (topic := front.store.create_topic(name, sync="none")).push_many(list("abcd"))
-        topic.keep_offsets()
+        front.store.create_topic(name, sync="none").push_many(list("abcd"))
         for value in values:
             front.store.delete_rows(name, f"value = '{value}'")
     for cursor in (front.json("GET", "/api/topics/u/records")["next"], "no_hex_digit=0:3@0", "a=0:3@0"):
         assert front.code("GET", "/api/topics/t/records", params={"start": cursor})[1] == "topic_deleted"
 
 
-def test_a_cursor_is_refused_if_the_offsets_restart(front):
-    front.store.create_topic("t").push_many([b"a", b"b", b"c"])
-    cursor = front.json("GET", "/api/topics/t/records?max=1")["next"]
-    front.store.delete_rows("t", "_offset = 1")
-    assert front.code("GET", "/api/topics/t/records", params={"start": cursor})[1] == "topic_deleted"
+@pytest.mark.parametrize("path", ["/api/topics/t/records", "/api/topics/t/table"])
+@pytest.mark.parametrize("change", ["delete", "overwrite"])
+def test_a_saved_offset_gets_every_later_record(front, path, change):
+    front.store.create_topic("t").push_many(list("abc"), keys=list("abc"))
+    if change == "delete":
+        front.store.delete_rows("t", "value = 'a'")
+    else:
+        front.store.overwrite_topic("t", [])
+    front.store.topic("t").push_many(list("def"), keys=list("def"))
+    assert [record["value"] for record in front.json("GET", path, params={"start": 3})["records"]] == list("def")
 
 
 @pytest.mark.parametrize(("removed", "expected"), [(0, "cde"), (3, "ce")])
-def test_a_cursor_of_several_topics_continues_when_the_offsets_restart(front, removed, expected):
+def test_a_cursor_of_several_topics_continues_after_a_correction(front, removed, expected):
     front.store.create_topic("t").push_many(list("abcde"))
     cursor = front.json("GET", "/api/records?topics=t&max=2")["next"]
     front.store.delete_rows("t", f"_offset = {removed}")
@@ -107,10 +104,10 @@ def test_a_stream_of_several_topics_repeats_no_record(front):
         assert json.loads(events.next().data)["value"] == "d"
 
 
-@pytest.mark.parametrize("keeps_offsets", [False, True])
-def test_a_stream_of_one_topic_continues_until_the_topic_is_deleted(front, keeps_offsets):
+@pytest.mark.parametrize("has_subscriber", [False, True])
+def test_a_stream_of_one_topic_continues_until_the_topic_is_deleted(front, has_subscriber):
     (topic := front.store.create_topic("t")).push_many([b"a", b"b", b"c"], keys=["d", "e", "f"])
-    if keeps_offsets:
+    if has_subscriber:
         front.store.create_subscriber("t", "s", start="latest").close()
     with front.stream("/api/topics/t/stream?start=earliest") as events:
         events.take(3)
@@ -126,8 +123,7 @@ def test_a_stream_of_one_topic_continues_until_the_topic_is_deleted(front, keeps
 
 @pytest.mark.parametrize("route", ["records", "browse", "search", "table"])
 def test_a_request_outlasts_a_correction_just_after_it_has_opened_the_topic(front, monkeypatch, route):
-    (topic := front.store.create_topic("t")).push_many(["xa", "xb", "xc"], keys=list("abc"))
-    topic.keep_offsets()
+    front.store.create_topic("t").push_many(["xa", "xb", "xc"], keys=list("abc"))
     cursor = front.json("GET", "/api/topics/t/records", params={"max": 1})["next"]
 
     def open_and_correct(request, open_topic=Request.topic):
@@ -153,7 +149,6 @@ def test_a_push_outlasts_several_corrections(front, monkeypatch):
 def test_a_read_of_several_topics_keeps_its_start_across_corrections(front, monkeypatch, uses_cursor):
     front.store.create_topic("t").push_many(list("abcde"))
     cursor = front.json("GET", "/api/records?topics=t&max=4")["next"]
-    front.store.topic("t").keep_offsets()
     front.store.delete_rows("t", "value = 'a'")
     erase_before(monkeypatch, type(front.store), "topic_by_id", front.store, ["value = 'b'", "value = 'c'"])
     page = front.json("GET", "/api/records", params={"topics": "t", "start": cursor if uses_cursor else "-1"})
@@ -162,7 +157,6 @@ def test_a_read_of_several_topics_keeps_its_start_across_corrections(front, monk
 
 def test_a_poll_of_several_topics_keeps_its_position_across_two_corrections(front, monkeypatch):
     front.store.create_topic("t").push_many(list("abcd"))
-    front.store.topic("t").keep_offsets()
     erase_before(monkeypatch, multi_topic._MultiTopicPage, "poll", front.store, ["value = 'a'"])
     erase_before(monkeypatch, multi_topic, "_find_start_positions", front.store, ["value = 'b'"])
     page = front.json("GET", "/api/records?topics=t&start=-1")
@@ -171,7 +165,6 @@ def test_a_poll_of_several_topics_keeps_its_position_across_two_corrections(fron
 
 def test_a_stream_of_several_topics_keeps_its_start_across_a_correction(front, monkeypatch):
     front.store.create_topic("t").push_many(list("abc"))
-    front.store.topic("t").keep_offsets()
     erase_before(monkeypatch, multi_topic._MultiTopicSource, "_open_member", front.store, ["value = 'a'"])
     with front.stream("/api/stream?topics=t&start=-1") as events:
         (event,) = events.take(1)

@@ -126,8 +126,9 @@ def test_only_a_valid_upload_creates_its_topic(front: RunningServer) -> None:
 
 
 def test_a_download_with_a_reference_never_gives_another_object(front: RunningServer, kept: str) -> None:
-    path = f"{kept}?reference=sha256:{hashlib.sha256(BODY).hexdigest()}"
-    assert front.client.get(path).content == BODY
     front.store.topic("t").push_file(b"other", "dog.png")
-    front.store.delete_rows("t", "_key = 'cats'")
-    assert (front.client.get(path).status_code, front.client.get(kept).content) == (404, b"other")
+    second = kept.replace("/records/0/", "/records/1/")
+    path = f"{second}?reference=sha256:{hashlib.sha256(b'other').hexdigest()}"
+    assert front.client.get(path).content == b"other"
+    front.store.delete_rows("t", "_offset = 1")  # the first record moves up to that offset
+    assert (front.client.get(path).status_code, front.client.get(second).content) == (404, BODY)

@@ -14,7 +14,6 @@ def test_retention_on_a_keyed_topic_is_refused(front):
 def test_table_refuses_end_offsets_from_before_a_revert(front):
     topic = front.store.create_topic("t", schema={"id": int}, key="id")
     topic.push({"id": 1})
-    topic.keep_offsets()
     front.store.swap_topic(front.store.draft_topic("t", mode="overwrite"))
     front.store.revert_topic("t")
     _, code = front.code("GET", "/api/topics/t/table?end=0:1")

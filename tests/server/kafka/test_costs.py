@@ -90,11 +90,10 @@ def test_batches_that_wait_together_share_a_commit(shared, serve):
     assert costs.round_trips <= 4
 
 
-def test_a_fetch_from_fifty_topics_takes_four_statements(shared, serve):
+def test_a_fetch_from_fifty_topics_takes_three_statements(shared, serve):
     names, writer = [f"t{number}" for number in range(50)], shared.open()
     for name in names:
         writer.create_topic(name).push(name)
-        writer.topic(name).keep_offsets()
     wire = serve(shared.url).wire()
     wire.call("ApiVersions")
     with counting() as costs:
@@ -102,7 +101,7 @@ def test_a_fetch_from_fifty_topics_takes_four_statements(shared, serve):
     assert [[each.value.decode() for each in records_in(t.partitions[0].records)] for t in reply.responses] == [
         [name] for name in names
     ]
-    assert costs.round_trips == 4  # the topics, their marks, their segments and their records
+    assert costs.round_trips == 3  # the topics, their segments and their records
 
 
 def test_two_hundred_idle_consumers_share_their_statements(shared, serve):

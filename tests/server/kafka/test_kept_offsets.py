@@ -1,4 +1,4 @@
-"""While a topic keeps its offsets, no reader skips a record, whatever position it holds and wherever it holds it."""
+"""After a correction, no reader skips a record, whatever position it holds and wherever it holds it."""
 
 import itertools
 import random
@@ -7,13 +7,12 @@ import confluent_kafka
 import pytest
 
 from jjq.engine.read import WaitingRead
-from jjq.server.kafka import state
 from jjq.server.kafka.codes import Code
 from tests.support import readers
 from tests.support.costs import counting
-from tests.support.kafka import batch, fetch_fields, produce_fields, records_in, until
+from tests.support.kafka import batch, produce_fields, records_in, until
 from tests.support.kafka_requests import end_of_epoch
-from tests.support.kafka_transactions import Transactor, latest_offset, producers_of
+from tests.support.kafka_transactions import latest_offset
 
 
 def values(reply):
@@ -27,7 +26,7 @@ def create(store):
     return topic
 
 
-def test_a_fetch_marks_its_topic_and_is_moved_exactly(cluster, caplog):
+def test_only_an_open_connection_is_moved_exactly(cluster, caplog):
     store, wire = cluster.store, cluster.wire()
     topic = create(store)
     assert values(wire.fetch("t", 0)) == b"abc"
@@ -65,19 +64,6 @@ def test_a_push_that_follows_a_correction_does_not_disturb_a_running_fetch(broke
 
     monkeypatch.setattr(WaitingRead, "poll", correct_and_poll)
     assert values(wire.fetch("t", 3)) == b"e"
-
-
-def test_one_transaction_marks_all_topics_of_a_fetch(shared, serve):
-    names, store = [f"t{number}" for number in range(20)], shared.open()
-    for name in names:
-        store.create_topic(name).push_many(list("ab"))
-    wire = serve(shared.url).wire()
-    wire.call("ApiVersions")
-    with counting() as costs:
-        wire.call("Fetch", topics=[topic for name in names for topic in fetch_fields(name, 0)["topics"]])
-    assert (costs.round_trips, costs.store_wide_locks) == (7, 0)
-    store.delete_rows(names[-1], "value = 'a'")
-    assert store.topic(names[-1]).offsets()[0].start == 1
 
 
 @pytest.mark.slow
@@ -160,65 +146,21 @@ def test_no_reader_skips_a_record_in_random_corrections(cluster, request, seed):
     assert {kind: model - set(found) for kind, found in seen.items()} == {kind: set() for kind in kinds}
 
 
-def trim_nothing(wire):
-    asked = [{"name": "t", "partitions": [{"partition_index": 0, "offset": 0}]}]
-    return wire.call("DeleteRecords", topics=asked)
-
-
-def fetch_from_deleted_group(wire):
-    assert (wire.commit("g", "t", 3), wire.committed("g", "t")) == (0, 3)
-    assert wire.call("DeleteGroups", groups_names=["g"]).results[0].error_code == 0
-
-
-def produce_and_abort(wire):
-    job = Transactor.started(wire)
-    assert (job.write("t", [b"d"]), job.abort()) == (3, 0)
-
-
-GIVING_OFFSETS = {
-    "ListOffsets": lambda wire: latest_offset(wire, "t"),
-    "OffsetForLeaderEpoch": lambda wire: end_of_epoch(wire, wire.epoch("t")),
-    "OffsetFetch": fetch_from_deleted_group,
-    "DeleteRecords": trim_nothing,
-    "DescribeProducers": lambda wire: producers_of(wire, "t"),
-}
-NOT_FOR_READERS = {
-    "Metadata": lambda wire: wire.epoch("t"),
-    "Produce": lambda wire: wire.produce("t", batch([b"d"])),
-    "Produce in a transaction": produce_and_abort,
-}
-
-
-@pytest.mark.parametrize("api", [*GIVING_OFFSETS, *NOT_FOR_READERS])
-def test_only_a_reply_with_an_offset_marks_its_topic(broker, api):
-    """An acknowledgement does not count."""
-    create(broker.store)
-    (GIVING_OFFSETS | NOT_FOR_READERS)[api](broker.wire())
-    broker.store.delete_rows("t", "value = 'a'")
-    assert broker.store.topic("t").offsets()[0].start == (api in GIVING_OFFSETS)
-
-
-@pytest.mark.parametrize("is_recreated", [False, True])
-def test_an_end_is_taken_after_the_mark(each_broker, monkeypatch, is_recreated):
+@pytest.mark.parametrize("change", ["delete", "overwrite"])
+def test_an_offset_from_a_producers_acknowledgement_gets_every_later_record(each_broker, change):
     store = each_broker.store
     create(store)
-
-    def change_and_mark(*arguments, mark=state.stabilize_offsets):
-        monkeypatch.setattr(state, "stabilize_offsets", mark)
-        if is_recreated:
-            store.delete_topic("t")
-            create(store)
+    saved_offset = each_broker.wire().produce("t", batch([b"d"])).base_offset + 1
+    if change == "delete":
         store.delete_rows("t", "value = 'a'")
-        mark(*arguments)
-
-    monkeypatch.setattr(state, "stabilize_offsets", change_and_mark)
-    assert latest_offset(each_broker.wire(), "t") == (0, 2)
-    store.topic("t").push("d")
-    store.delete_rows("t", "value = 'b'")
-    assert values(each_broker.wire().fetch("t", 2)) == b"d"
+    else:
+        store.overwrite_topic("t", [])
+    store.topic("t").push_many(list("ef"))
+    assert latest_offset(each_broker.wire(), "t") == (0, 6)
+    assert values(each_broker.wire().fetch("t", saved_offset)) == b"ef"
 
 
-def test_listed_topics_are_marked_together_and_once(shared, serve, monkeypatch):
+def test_listed_topics_are_opened_together_and_once(shared, serve, monkeypatch):
     monkeypatch.setattr("jjq.server.operations.topics._FRESH_S", 600)
     broker, trips, end = serve(shared.url), [], [{"partition_index": 0, "timestamp": -1}]
     asked = [{"name": broker.store.create_topic(f"t{number}").name, "partitions": end} for number in range(20)]
@@ -227,7 +169,7 @@ def test_listed_topics_are_marked_together_and_once(shared, serve, monkeypatch):
         with counting() as costs:
             wire.call("ListOffsets", topics=asked)
         trips.append(costs.round_trips)
-    assert trips == [6, 1]
+    assert trips == [2, 1]
 
 
 def test_an_earlier_epoch_ends_where_the_replacement_begins(broker):

@@ -37,10 +37,10 @@ def test_epoch_grows_with_every_swap_and_later_lineage(cluster, after):
     epochs.append(wire.epoch("t"))
     reverted = store.revert_topic("t", force=True)
     epochs.append(wire.epoch("t"))
-    begin_lineage(store, reverted.offsets()[0].lineage + 1, 1)
+    begin_lineage(store, reverted.offsets()[0].lineage + 1, 4)
     epochs.append(wire.epoch("t"))
     assert epochs == sorted(set(epochs))
-    assert [end_of_epoch(wire, epoch) for epoch in epochs] == [0, 0, 1, 2]
+    assert [end_of_epoch(wire, epoch) for epoch in epochs] == [3, 3, 4, 5]
 
 
 def test_revert_long_after_a_restore_does_not_move_the_epoch_back(cluster):
@@ -170,9 +170,9 @@ def test_sequences_survive_a_correction(each_broker, has_group):
     if has_group:
         wire.commit("g", "t", 2)
     store.delete_rows("t", "_offset = 1")
-    assert send(wire, 2, [b"2"]) == ("at", 1 + has_group)
+    assert send(wire, 2, [b"2"]) == ("at", 2)
     assert send(wire, 4, [b"4"]) == Code.OUT_OF_ORDER_SEQUENCE_NUMBER
-    assert send(wire, 3, [b"3"]) == ("at", 2 + has_group)
+    assert send(wire, 3, [b"3"]) == ("at", 3)
     assert each_broker.values("t") == [b"0", b"2", b"3"]
 
 
@@ -196,7 +196,7 @@ def test_a_group_keeps_its_offset_topic_id_and_epoch_through_corrections(cluster
     assert wire.committed("g", "t") == 4
     store.delete_group("g")
     store.delete_rows("t", "_offset = 2")
-    assert ids(wire) == identity[0]  # the fetches have marked the topic
+    assert ids(wire) == identity[0]
 
 
 def test_open_connection_goes_on_after_an_overwrite_of_all_rows(broker):

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Collection
 
-from jjq import DataLoss, Forbidden, TopicDeleted
+from jjq import DataLoss, Forbidden, Topic, TopicDeleted
 from jjq.base.names import is_hidden
 from jjq.config import has_bases
+from jjq.history.versions import ANY_VERSION
 from jjq.plans.key_advice import key_statement
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read.offsets import StreamPosition
@@ -32,6 +34,15 @@ def current_name(path: str, topic_id: str) -> str | None:
     return None if is_hidden(name) else name
 
 
+def _was_reverted_since(topic: Topic, old_id: str) -> bool:
+    """Return whether the table has been reverted since the topic `old_id` had its name."""
+    if old_id in topic.row.swap.reverted_topic_ids:
+        return True
+    versions = topic.versions(up_to=ANY_VERSION)
+    later_versions = list(itertools.takewhile(lambda version: version.topic_id != old_id, versions))
+    return len(later_versions) < len(versions) and any(version.operation == "revert" for version in later_versions)
+
+
 class StreamLosses(LossPolicy):
     def __init__(self, options: SourceOptions) -> None:
         super().__init__(options.fail_on_data_loss)
@@ -53,16 +64,35 @@ class StreamLosses(LossPolicy):
 
     def report_recreated(self, name: str, old_id: str, new_id: str) -> None:
         """Report that a new topic has replaced the query's topic. A query that continues reads all its records."""
+        message = self._describe_revert(name, old_id) or self._describe_replacement(name, old_id, new_id)
+        self.report_loss(message, topic=name, id=new_id, continuing="repeats")
+
+    def _describe_revert(self, name: str, old_id: str) -> str | None:
+        """Return the message for a table that was reverted, or None if it was not or skipChangeCommits has failed."""
+        topic = None if self._skips_corrections else find_topic(open_store(self._path), name)
+        if topic is None or not _was_reverted_since(topic, old_id):
+            return None
+        problem = f"topic {name!r} was reverted, so its rows are now a copy with new offsets"
+        if topic.key or self._is_feed:
+            reader = "a keyed topic" if topic.key else "a change feed"
+            return (
+                f"{problem}. A stream of {reader} cannot pass a revert, and needs a new checkpoint and target: "
+                f"{START_OVER}. A query that continues processes every row again"
+            )
+        return (
+            f"{problem}. Restart the query with the option skipChangeCommits and the same checkpoint, while the "
+            "replaced topics are still kept. A new checkpoint would repeat the rows that it has read, and so would a "
+            "query that continues without that option"
+        )
+
+    def _describe_replacement(self, name: str, old_id: str, new_id: str) -> str:
         problem = self._describe_rename(name, old_id) or (
             f"topic {name!r} was replaced, rebuilt, or deleted and recreated (id {old_id}, now {new_id}), so its unread "
             f"records are lost. {self._replacement_advice(name)}"
         )
-        self.report_loss(
+        return (
             f"{problem}. To get each row of the current {name!r} once, {START_OVER}. A query that continues reads that "
-            "topic from its beginning, so the rows that both topics have are processed twice",
-            topic=name,
-            id=new_id,
-            continuing="repeats",
+            "topic from its beginning, so the rows that both topics have are processed twice"
         )
 
     def _replacement_advice(self, name: str) -> str:

@@ -118,7 +118,7 @@ def test_rows_keep_their_day_if_a_producer_overtakes_the_overwrite(store, before
 @pytest.mark.parametrize("options", [{}, {"where": "n > 0"}], ids=str)
 def test_current_rows_since_a_time_lack_an_older_row(store, options):
     store.create_topic("t", schema={"n": int}, sync="none")
-    store.overwrite_topic("t", dated({10: 1, 30: 3}), key="n").keep_offsets()
+    store.overwrite_topic("t", dated({10: 1, 30: 3}), key="n")
     topic = store.overwrite_topic("t", dated({21: 2}), "n = 21", key="n")
     topic.push({"n": 40}, key="40")
     assert read(topic, day(3), latest_by_key=True, **options) == [30, 40]
@@ -130,7 +130,7 @@ def test_an_older_row_does_not_become_current_in_a_compacted_topic(store):
         return {"n": n, "_key": key, "_timestamp": day(n // 10)}
 
     store.create_topic("t", schema={"n": int}, cleanup_policy="compact", sync="none")
-    store.overwrite_topic("t", [row(10, b"a"), row(30, b"b")]).keep_offsets()
+    store.overwrite_topic("t", [row(10, b"a"), row(30, b"b")])
     with pytest.raises(jjq.InvalidArgument):
         store.overwrite_topic("t", [row(21, b"b")], "n = 21")
     topic = store.overwrite_topic("t", [row(21, b"a")], "n = 21")
@@ -176,8 +176,6 @@ def test_ranges_of_time_equal_a_filter_after_random_corrections(store, monkeypat
     days = {-2: 1, -1: 1} | new_days(12)  # the first two rows always stay
     store.create_topic("t", schema={"n": int}, partitions=2, segment_rows=3, sync="none")
     topic = store.overwrite_topic("t", spread(days))
-    if seed % 2:
-        topic.keep_offsets()
     for _ in range(6):
         has_consumer = draw.random() < 0.6
         if has_consumer:

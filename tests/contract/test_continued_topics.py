@@ -29,8 +29,8 @@ def test_appends_are_carried_before_the_new_rows_even_if_they_match(store, befor
     topic, pushed = create(store), []
     before_swap(lambda: pushed.append(topic.push({"n": 1}, key="k", headers={"h": "v"})))
     store.overwrite_topic("t", after(lambda: topic.push({"n": 5}), -1), "n < 2")
-    assert stored(store) == list(enumerate([2, 3, 5, 1, -1]))
-    (record,) = store.topic("t").records(store.topic("t").plan(0, 3, 4))
+    assert stored(store) == list(enumerate([2, 3, 5, 1, -1], 2))
+    (record,) = store.topic("t").records(store.topic("t").plan(0, 5, 6))
     assert (record.key, dict(record.headers), record.timestamp) == (b"k", {"h": b"v"}, pushed[0].timestamp)
 
 
@@ -67,11 +67,8 @@ def test_rows_in_memory_do_not_conflict_with_a_matching_append(store, monkeypatc
 
 
 @pytest.mark.parametrize("has_started", [False, True])
-@pytest.mark.parametrize("keeps_offsets", [False, True])
-def test_follow_continues_across_corrections(store, before_swap, keeps_offsets, has_started):
+def test_follow_continues_across_corrections(store, before_swap, has_started):
     topic = create(store, partitions=2)
-    if keeps_offsets:
-        store.create_subscriber("t", "s", start="latest").close()
     batches = store.follow(topic, {0: (0 if has_started else 4, 0), 1: (0, 0)})
     records = itertools.chain.from_iterable(batches)
     assert not has_started or len(next(batches)) == 4
@@ -80,24 +77,24 @@ def test_follow_continues_across_corrections(store, before_swap, keeps_offsets, 
     store.delete_rows("t", "n = 2")
     topic.push({"n": 5}, partition=0)
     assert next(records).value == {"n": 4}  # both topics have it
-    assert taken([next(records)]) == [(5 if keeps_offsets else 3, 5)]
+    assert taken([next(records)]) == [(5, 5)]
     store.delete_rows("t", "n = 3")
     topic.push({"n": 6}, partition=1)
     assert taken([next(records)]) == [(0, 6)]
-    store.overwrite_topic("t", rows(7)) if not keeps_offsets else store.delete_topic("t")
+    store.overwrite_topic("t", rows(7))
     with pytest.raises(jjq.TopicDeleted):
         next(records)
 
 
-def test_follow_ends_if_it_has_not_passed_the_removed_row(store):
+def test_follow_skips_nothing_between_removed_rows(store):
     topic = create(store)
     batches = store.follow(topic, {0: (0, 0)})
     assert len(next(batches)) == 4
     topic.push_many(rows(4, 5, 6))
     store.delete_rows("t", "n IN (0, 5)")
     topic.push({"n": 7})
-    with pytest.raises(jjq.TopicDeleted):
-        next(batches)
+    values = (record.value["n"] for record in itertools.chain.from_iterable(batches))
+    assert {4, 6} <= set(itertools.takewhile(lambda n: n != 7, values))
 
 
 CONFLICTS = {
@@ -178,13 +175,12 @@ def test_an_idle_handle_follows_corrections_after_their_topics_are_erased(store,
     assert sorted(numbers(store)) == [1, 3, 8, 9]
 
 
-def test_plain_pushes_and_whole_reads_follow_but_offsets_do_not(store, topic):
+def test_pushes_and_reads_follow_a_correction(store, topic):
     reader, slices, lazy = store.topic("letters"), topic.plan(0, 0, 2), topic.read(where="_offset < 2")
     store.delete_rows("letters", "_offset = 0")
-    assert topic.push(b"e").offset == 3
+    assert topic.push(b"e").offset == 4
     assert [record.value for record in topic.records(slices)] == lazy.read_all()["value"].to_pylist() == [b"a", b"b"]
-    with pytest.raises(jjq.TopicDeleted):
-        reader.read(2)
+    assert reader.read(2).read_all()["value"].to_pylist() == [b"c", b"d", b"e"]
     assert reader.read().read_all()["value"].to_pylist() == [b"b", b"c", b"d", b"e"]
 
 
@@ -209,7 +205,7 @@ def test_files_staged_before_the_swap_are_committed_once(store, writer, inline_b
         files = stage.finish()
     store.delete_rows("t", "n = 0")
     store.erase_replaced("t")
-    assert store.commit(files, *writer).positions == {"t": {0: (3, 4)}}
+    assert store.commit(files, *writer).positions == {"t": {0: (4, 5)}}
     if writer:
         assert store.commit(files, *writer).duplicate
     else:
@@ -237,7 +233,7 @@ def test_carried_records_keep_their_large_objects(store, before_swap):
     store.delete_rows("t", "n = 0")
     store.erase_replaced("t")
     store.maintain(grace_us=0)
-    with store.open_object(store.create_subscriber("t", "s", start=3).pop()) as file:
+    with store.open_object(store.create_subscriber("t", "s", start=4).pop()) as file:
         assert file.read() == b"photo"
 
 
@@ -296,7 +292,7 @@ def test_a_consumer_that_appears_or_seeks_at_the_last_moment_blocks(store, befor
     create(store)
     if exists:
         store.create_subscriber("t", "s", start="latest")
-    before_swap(lambda: store.subscriber("s").seek(0) if exists else store.create_subscriber("t", "s", start="latest"))
+    before_swap(lambda: store.subscriber("s").seek(0) if exists else store.create_subscriber("t", "s", start=0))
     with pytest.raises(jjq.TopicInUse):
         store.delete_rows("t", "n = 1")
     assert numbers(store) == [0, 1, 2, 3]
@@ -346,13 +342,10 @@ def test_a_subscription_gets_no_record_twice(store, topic):
         assert [message["data"] for message in itertools.islice(subscription.listen(), 2)] == [b"e", b"f"]
 
 
-@pytest.mark.parametrize("keeps_offsets", [False, True])
-def test_a_subscription_behind_the_removed_row_keeps_its_position(store, topic, keeps_offsets):
+def test_a_subscription_behind_the_removed_row_keeps_its_position(store, topic):
     with store.pubsub(ignore_subscribe_messages=True) as subscription:
         subscription.subscribe("letters")
         topic.push_many([b"e", b"wrong"])
-        if keeps_offsets:
-            store.create_subscriber("letters", "s", start="latest")
         store.delete_rows("letters", "_offset = 5")
         store.erase_replaced("letters")
         topic.push(b"f")
@@ -360,7 +353,7 @@ def test_a_subscription_behind_the_removed_row_keeps_its_position(store, topic, 
 
 
 @pytest.mark.parametrize("corrections", [1, 2])
-def test_live_reads_skip_nothing_before_a_row_that_is_sorted_in(store, topic, corrections):
+def test_live_reads_skip_nothing_at_a_row_with_an_earlier_timestamp(store, topic, corrections):
     with store.pubsub(ignore_subscribe_messages=True) as subscription:
         subscription.subscribe("letters")
         behind, past = (store.follow(topic, {0: (offset, 0)}) for offset in (4, 5))
@@ -371,17 +364,15 @@ def test_live_reads_skip_nothing_before_a_row_that_is_sorted_in(store, topic, co
             store.delete_rows("letters", "value = 'b'")
         assert next(subscription.listen())["data"] == b"e"
         assert next(past)[0].value == b"f"
-        with contextlib.suppress(jjq.TopicDeleted):  # a broker may still read the replaced topic
-            assert next(behind)[0].value == b"e"
+        assert next(behind)[0].value == b"e"
 
 
-def test_a_moved_handle_refuses_stale_offsets_in_plans_and_follow(store):
+def test_a_moved_handle_refuses_stale_offsets_in_plans(store):
     topic = create(store)
-    store.delete_rows("t", "n = 0")
+    store.delete_rows("t", "n = 2")
     topic.push({"n": 4})
-    for call in (lambda: topic.plan(0, 1, 2), lambda: store.follow(topic, {0: (2, 0)})):
-        with pytest.raises(jjq.TopicDeleted):
-            call()
+    with pytest.raises(jjq.TopicDeleted):
+        topic.plan(0, 1, 2)
     for options in ({}, {"on_data_loss": "skip"}, {"where": "n > 0"}):
         assert topic.read(-2, **options).read_all()["n"].to_pylist() == [3, 4]
 

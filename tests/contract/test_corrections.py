@@ -212,12 +212,14 @@ def test_corrected_rows_stay_in_their_range_of_time(store, caplog, routing):
     assert (names(store), caplog.messages) == ({n: "kept" if n % 3 else "new" for n in range(40)}, [])
 
 
-def test_an_old_compacted_record_that_keeps_its_timestamp_is_corrected_in_place(store):
+def test_an_old_compacted_record_is_corrected_together_with_the_later_ones_of_its_key(store):
     topic = create(store, cleanup_policy="compact")
     moment()
     topic.push({"id": 2, "name": "Rob"}, key="2")
-    [row] = topic.read(where="name = 'Bob'", metadata=["_key", "_timestamp"]).read_all().to_pylist()
-    topic = store.overwrite_topic("t", [row | {"name": "Bobby"}], "name IN ('Bob', 'Bobby')")
+    bob, rob = topic.read(where="_key = '2'", metadata=["_key", "_timestamp"]).read_all().to_pylist()
+    with pytest.raises(jjq.InvalidArgument):
+        store.overwrite_topic("t", [bob | {"name": "Bobby"}], "name IN ('Bob', 'Bobby')")
+    topic = store.overwrite_topic("t", [rob, bob | {"name": "Bobby"}], "_key = X'32'")
     assert topic.read(where="id = 2").read_all()["name"].to_pylist() == ["Bobby", "Rob"]
 
 

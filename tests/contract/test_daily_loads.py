@@ -76,11 +76,8 @@ def test_a_load_conflicts_with_a_correction_that_changed_its_day(store, days, lo
 
 @pytest.mark.slow
 @pytest.mark.sampled(2)
-@pytest.mark.parametrize("has_consumer", [False, True])
-def test_parallel_loads_of_different_days_all_succeed(store, days, has_consumer):
+def test_parallel_loads_of_different_days_all_succeed(store, days):
     days.push_many([{"id": day, "day": day} for day in range(2, 7)])
-    if has_consumer:
-        days.keep_offsets()
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(lambda n: store.overwrite_topic("t", [{"id": -n, "day": n}], f"day = {n}"), range(1, 9)))
     assert table(store.topic("t")) == [(-day, day) for day in range(8, 0, -1)]

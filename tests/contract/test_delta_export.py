@@ -26,8 +26,6 @@ def test_export_follows_every_change(store, tmp_path, key, partition_by):
     store.create_topic("t", schema={"id": "int32", "day": date, "text": str}, key=key, partitions=2).push_many(
         rows(range(9))
     )
-    if partition_by:
-        store.topic("t").keep_offsets()  # its replacements then start above offset 0
     assert exported(store, lake, partition_by=partition_by) == ("rewrite", 9)
     store.topic("t").push_many(rows(range(9, 12)))
     result = store.export_delta("t", lake)

@@ -43,7 +43,6 @@ def test_count_head_and_polars_agree_with_read(store, key):
     for options in SELECTIONS:
         assert_agrees_with_read(topic, **options)
     version = topic.versions(1)[0].version
-    topic.keep_offsets()  # the correction then leaves gaps in the offsets
     assert store.delete_rows("t", "n < 20") > 0
     assert len(topic.head()) == 5
     assert_agrees_with_read(topic)

@@ -71,18 +71,15 @@ def test_the_handle_that_paused_a_topic_unpauses_its_successor(store, erases):
     assert topic.paused
 
 
-@pytest.mark.parametrize(("keeps_offsets", "saved"), [(False, 3), (True, 1)])
-def test_a_moved_handle_refuses_an_offset_that_now_means_another_record(store, keeps_offsets, saved):
+def test_a_moved_handle_refuses_an_offset_that_now_means_another_record(store):
     topic = create(store)
-    if keeps_offsets:
-        store.create_subscriber("t", "s", start="latest").close()
     store.delete_rows("t", "n = 2")
     topic.push({"n": 4})
-    reads_on = [] if keeps_offsets else [topic.read]  # see test_kept_offsets.py
-    for call in (*reads_on, topic.change_feed, topic.trim, lambda offset: topic.read(end=offset)):
+    saved = 1
+    for call in (topic.change_feed, topic.trim, lambda offset: topic.read(end=offset)):
         for position in (saved, {0: saved}):
             with pytest.raises(jjq.TopicDeleted):
                 call(position)
     assert topic.read().read_all()["n"].to_pylist() == [0, 1, 3, 4]
-    assert topic.read(3 if keeps_offsets else -2).read_all()["n"].to_pylist() == [3, 4]
-    assert len(store.topic("t").read(saved).read_all()) == (4 if keeps_offsets else 1)
+    assert topic.read(3).read_all()["n"].to_pylist() == [3, 4]
+    assert len(store.topic("t").read(saved).read_all()) == 4

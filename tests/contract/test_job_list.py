@@ -63,7 +63,7 @@ def test_lag_follows_corrections_and_renames(store, orders):
     store.erase_replaced("orders")
     assert by_name(store, "lag") == {"job": 6}
 
-    commit_query(store, "job", [offsets_in(store.topic("orders"), 5)], ["out"], batch=1)
+    commit_query(store, "job", [offsets_in(store.topic("orders"), 6)], ["out"], batch=1)
     store.rename_topic("orders", "sales")
     store.rename_topic("out", "report")
     assert by_name(store, "sources") == {"job": [{"kind": "topic", "topic": "sales", "lag": 4, "lost": 0}]}

@@ -1,4 +1,4 @@
-"""While a topic keeps its offsets, reading on from any position skips nothing."""
+"""Across corrections, reading on from any position skips nothing."""
 
 import json
 
@@ -6,7 +6,6 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.catalog.continuations import stable_offsets_key
 from jjq.engine.swaps import continuation
 from jjq.history.continuation import Continuation
 from jjq.plans import corrections
@@ -29,8 +28,8 @@ def read(topic, *arguments, **options):
     return topic.read(*arguments, **options).read_all()["n"].to_pylist()
 
 
-def test_a_marked_topic_keeps_its_offsets_and_blocks_nothing(store):
-    create(store).keep_offsets()
+def test_offsets_start_again_only_after_the_topic_is_deleted(store):
+    create(store)
     store.overwrite_topic("t", rows(0, 1, 2))
     store.rename_topic("t", "u")
     store.delete_rows("u", "n = 1")
@@ -38,7 +37,7 @@ def test_a_marked_topic_keeps_its_offsets_and_blocks_nothing(store):
     store.delete_topic("u")
     create(store)
     store.delete_rows("t", "n = 0")
-    assert stored(store)[0] == (0, 1)
+    assert stored(store)[0] == (1, 1)
 
 
 CORRECTIONS = {
@@ -49,28 +48,16 @@ CORRECTIONS = {
 
 
 @pytest.mark.parametrize("kind", CORRECTIONS)
-def test_a_correction_repeats_its_copy_if_the_topic_is_marked_meanwhile(store, before_swap, kind):
-    before_swap(create(store).keep_offsets)
+def test_a_correction_keeps_the_offsets_for_a_consumer_that_begins_meanwhile(store, before_swap, kind):
+    create(store)
+    before_swap(lambda: store.create_subscriber("t", "s", start=2).close())
     CORRECTIONS[kind](store)
     assert stored(store) == [(1, 0), (2, 2), (3, 3)] + [(4, 1)] * (kind != "delete")
-    assert "drafts" not in store.topic("t").describe()
-
-
-def test_a_mark_under_a_directorys_locks_makes_the_correction_repeat_too(tmp_path, monkeypatch):
-    def complete_and_mark(handover, complete=continuation.Handover.complete):
-        complete(handover)
-        monkeypatch.undo()
-        store.context.catalog.set_meta(stable_offsets_key(topic.row), "1")
-
-    with jjq.open(tmp_path, maintenance=False) as store:
-        topic = create(store)
-        monkeypatch.setattr(continuation.Handover, "complete", complete_and_mark)
-        store.overwrite_topic("t", rows(1), "n = 1")
-        assert stored(store) == [(1, 0), (2, 2), (3, 3), (4, 1)]
+    assert taken(store.subscriber("s").poll(2)) == [(2, 2), (3, 3)]
 
 
 def test_a_read_goes_on_from_an_earlier_offset_and_warns(store, caplog):
-    (topic := create(store)).keep_offsets()
+    topic = create(store)
     stale = store.topic("t")
     store.delete_rows("t", "n = 1")
     store.delete_rows("t", "n = 2")
@@ -83,7 +70,7 @@ def test_a_read_goes_on_from_an_earlier_offset_and_warns(store, caplog):
 
 
 def test_a_position_that_a_trim_has_passed_is_still_a_loss(store):
-    (topic := create(store)).keep_offsets()
+    topic = create(store)
     store.delete_rows("t", "n = 0")
     store.topic("t").trim(2)
     store.delete_rows("t", "n = 3")
@@ -93,17 +80,11 @@ def test_a_position_that_a_trim_has_passed_is_still_a_loss(store):
             read(topic, offset)
 
 
-@pytest.mark.parametrize("change", ["rename", "revert"])
-def test_a_position_below_the_start_outlasts_a_rename_or_revert(store, change):
+def test_a_position_below_the_start_outlasts_a_rename(store):
     (topic := create(store)).trim(1)
     topic.push_many(rows(4, 5))
-    store.create_subscriber("t", "s", start="latest").close()  # with a mark, the revert would be a copy
     store.delete_rows("t", "n IN (2, 3)")
-    if change == "revert":
-        store.delete_rows("t", "n = 4")
-    store.delete_subscriber("s")
-    topic = store.revert_topic("t") if change == "revert" else store.rename_topic("t", "u")
-    topic.keep_offsets()
+    topic = store.rename_topic("t", "u")
     assert [read(topic, offset) for offset in (1, 2, 4)] == [[1, 4, 5], [1, 4, 5], [4, 5]]
     store.delete_rows(topic.name, "n = 5")
     topic = store.topic(topic.name)
@@ -113,7 +94,7 @@ def test_a_position_below_the_start_outlasts_a_rename_or_revert(store, change):
 
 
 def test_follow_goes_on_before_a_removed_row(store):
-    (topic := create(store)).keep_offsets()
+    topic = create(store)
     batches = store.follow(topic, {0: (0, 0)})
     assert len(next(batches)) == 4
     topic.push_many(rows(4, 5, 6))
@@ -150,7 +131,7 @@ def test_a_topic_continues_only_its_own_series(store, monkeypatch):
     store.revert_topic("t").push_many(rows(4, 5))
     for n in range(2, 6):
         store.delete_rows("t", f"n = {n}")
-    assert [store.topic("t").row.continues(old) for old in ids] == [False, False, True, False]
+    assert [store.topic("t").row.continues(old) for old in ids] == [False] * 4
 
 
 def test_a_continuation_loads_without_later_fields_and_with_unknown_ones():
@@ -257,16 +238,13 @@ def test_topic_in_use_says_what_blocks(store):
     assert store.delete_rows("t", "n = 1") == 1
 
 
-@pytest.mark.parametrize("keeps_offsets", [False, True])
-def test_pushed_counters_never_fall_and_count_no_copy(store, keeps_offsets):
+def test_pushed_counters_never_fall_and_count_no_copy(store):
     def pushed():
         (figures,) = store.stats()["topics"]
         return figures["pushed_records"], figures["pushed_bytes"]
 
     topic = store.create_topic("t", schema={"n": int})
     topic.push_table(pa.table({"n": range(4)}), writer_id="w", batch_id=0)
-    if keeps_offsets:
-        topic.keep_offsets()
     counts = [pushed()]
     for change in (
         lambda: store.delete_rows("t", "n = 1"),

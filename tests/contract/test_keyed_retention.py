@@ -50,10 +50,8 @@ def test_lower_or_further_limit_is_refused_and_a_history_replaces_the_retention(
     assert store.alter_topic("users", retention=None, history="7 days").config.history_us == 7 * DAY_US
 
 
-@pytest.mark.parametrize("undo", ["restore", "revert", "revert by a copy"])
+@pytest.mark.parametrize("undo", ["restore", "revert"])
 def test_undoing_a_replacement_brings_the_retention_back(store, users, undo):
-    if undo == "revert by a copy":
-        users.keep_offsets()
     version = users.versions(1)[0].version
     store.swap_topic(store.draft_topic("users", **USERS))
     topic = store.restore_topic("users", version=version) if undo == "restore" else store.revert_topic("users")

@@ -1,4 +1,4 @@
-"""The mark changes neither what a revert or an overwrite does, nor what an earlier time, version or range gives."""
+"""What an earlier time, version or range gives after a revert or an overwrite has moved records to later offsets."""
 
 import random
 import time
@@ -33,7 +33,7 @@ def push_before_each_swap(monkeypatch, topic):
 @pytest.mark.embedded
 @pytest.mark.parametrize("mistake", ["n = 1", "n = 7"], ids=["correction", "load"])
 def test_only_a_forced_revert_finishes_beside_a_producer(store, monkeypatch, mistake):
-    create(store).keep_offsets()
+    create(store)
     topic = store.overwrite_topic("t", rows(7), f"n = 7 OR {mistake}")
     pushed = push_before_each_swap(monkeypatch, topic)
     with pytest.raises(jjq.CommitConflict):
@@ -45,23 +45,8 @@ def test_only_a_forced_revert_finishes_beside_a_producer(store, monkeypatch, mis
     assert {hidden["kind"] for hidden in store.stats()["hidden"]} == {"replaced"}
 
 
-@pytest.mark.embedded
-def test_a_revert_that_meets_the_first_mark_makes_a_copy(store, monkeypatch):
-    create(store)
-    topic = store.overwrite_topic("t", rows(7))
-
-    def mark_and_swap(*arguments, swap=swapping.swap_back):
-        topic.keep_offsets()
-        return swap(*arguments)
-
-    monkeypatch.setattr(swapping, "swap_back", mark_and_swap)
-    store.revert_topic("t")
-    assert stored(store) == [(1, 0), (2, 1), (3, 2), (4, 3)]
-
-
 def test_a_reverted_table_keeps_its_times_versions_and_read_points(store):
     topic = create(store, key="n")
-    topic.keep_offsets()
     version = topic.versions()[0].version
     point = jjq.ReadPoint.of(topic)
     with store.stage() as stage:
@@ -85,7 +70,6 @@ def test_a_reverted_table_keeps_its_times_versions_and_read_points(store):
 def test_a_rebuilt_catalog_keeps_the_past_of_a_reverted_table(directory, backend):
     with jjq.open(directory, maintenance=False) as store:
         topic = create(store, key="n")
-        topic.keep_offsets()
         then = datetime.now(UTC)
         topic.push({"n": 4})
         store.swap_topic(store.draft_topic("t", mode="overwrite"))
@@ -101,7 +85,6 @@ def test_a_rebuilt_catalog_keeps_the_past_of_a_reverted_table(directory, backend
 @pytest.mark.embedded
 def test_the_copies_of_reverts_displace_no_other_replaced_topic(store, monkeypatch):
     topic = create(store)
-    topic.keep_offsets()
     version = topic.versions()[0].version
     for n in (7, 8):
         store.overwrite_topic("t", rows(n))
@@ -112,7 +95,7 @@ def test_the_copies_of_reverts_displace_no_other_replaced_topic(store, monkeypat
 
 
 def test_a_saved_range_whose_records_have_moved_is_refused(store):
-    create(store).keep_offsets()
+    create(store)
     store.delete_rows("t", "n = 2")
     with pytest.raises(jjq.OffsetOutOfRange):
         read(store.topic("t"), 0, 2)
@@ -127,7 +110,6 @@ def test_a_saved_range_whose_records_have_moved_is_refused(store):
 def test_saved_end_offsets_are_refused_after_a_revert(store):
     topic = store.create_topic("t", schema={"n": int}, key="n", partitions=2)
     topic.push({"n": 1})
-    topic.keep_offsets()
     saved_ends = topic.resolve("latest")
     emptied = store.swap_topic(store.draft_topic("t", mode="overwrite"))
     assert len(emptied.table(end=saved_ends)) == 0
@@ -146,11 +128,11 @@ def test_rows_that_are_written_back_stay_in_their_range_of_time(store):
     create_days(store, {10: 1, 20: 2, 21: 2, 30: 3})
     topic = store.overwrite_topic("t", dated({22: 2, 23: 2}), "n BETWEEN 20 AND 29")
     assert read(topic, day(2), day(3)) == [22, 23]
-    assert stored(store) == [(0, 10), (1, 22), (2, 23), (3, 30)]
+    assert stored(store) == [(2, 10), (3, 30), (4, 22), (5, 23)]
 
 
 @pytest.mark.parametrize("new", [{21: 2, 22: 2}, {21: 4}], ids=["more rows", "later rows"])
-def test_earlier_rows_without_room_go_last(store, new):
+def test_earlier_rows_go_last(store, new):
     create_days(store, {10: 1, 20: 2, 30: 3, 50: 5})
     topic = store.overwrite_topic("t", dated(new), "n BETWEEN 20 AND 29")
     assert numbers(store) == [10, 30, 50, *new]
@@ -159,12 +141,12 @@ def test_earlier_rows_without_room_go_last(store, new):
 
 
 @pytest.mark.embedded
-def test_all_new_rows_go_last_if_one_partition_lacks_room(store):
+def test_earlier_rows_go_last_in_every_partition(store):
     def spread(days):
         return [row | {"_partition": row["n"] % 2} for row in dated(days)]
 
     store.create_topic("t", schema={"n": int}, partitions=2, sync="none")
-    store.overwrite_topic("t", spread({20: 2, 21: 2, 30: 3, 31: 3})).keep_offsets()
+    store.overwrite_topic("t", spread({20: 2, 21: 2, 30: 3, 31: 3}))
     topic = store.overwrite_topic("t", spread({22: 2, 23: 2, 25: 2}), "n < 30")
     assert sorted(read(topic)) == [22, 23, 25, 30, 31]
     assert sorted(read(topic, {0: 2, 1: 2})) == [22, 23, 25]
@@ -190,22 +172,10 @@ def test_a_filter_finds_late_rows_and_a_sorted_overwrite_puts_them_in_order(stor
     assert [read(topic, day(number), day(number + 1)) for number in (1, 2, 3)] == [[10], [21], [30]]
 
 
-@pytest.mark.parametrize("has_consumer", [False, True])
-def test_earlier_rows_that_readers_must_get_go_last(store, has_consumer):
-    if has_consumer:
-        create_days(store, {10: 1, 20: 2, 30: 3})
-        store.create_subscriber("t", "s", start="latest")
-    else:
-        create_days(store, {10: 1, 30: 3})
-    store.overwrite_topic("t", dated({20: 2}), "n = 20")
-    assert numbers(store) == [10, 30, 20]
-    assert read(store.topic("t"), day(2), day(3)) == [20]
-
-
 @pytest.mark.embedded
 @pytest.mark.sampled(8, fast=2)
 @pytest.mark.parametrize("seed", range(40))
-def test_a_write_back_keeps_the_order_of_time_and_moves_no_record_down(store, seed):
+def test_a_write_back_keeps_the_ranges_of_time_and_moves_no_record_down(store, seed):
     draw = random.Random(seed)
     days = dict(enumerate(sorted(draw.choices(range(1, 6), k=12))))
     create_days(store, days)

@@ -1,4 +1,4 @@
-"""The rows that replace all of a marked topic's follow its old end, so no saved offset skips a record."""
+"""The rows that replace all of a topic's follow its old end, so no saved offset skips a record."""
 
 import json
 import time
@@ -35,7 +35,7 @@ REPLACEMENTS = {
 
 @pytest.mark.parametrize("kind", REPLACEMENTS)
 def test_every_earlier_offset_gives_the_new_rows_and_later_pushes(store, kind):
-    create(store).keep_offsets()
+    create(store)
     replace, start, expected = REPLACEMENTS[kind]
     replace(store)
     version = (topic := store.topic("t")).versions()[0].version
@@ -48,7 +48,7 @@ def test_every_earlier_offset_gives_the_new_rows_and_later_pushes(store, kind):
 
 
 def test_a_replacement_can_be_restored_to_a_time(store):
-    create(store).keep_offsets()
+    create(store)
     topic, then = swap(store, partitions=2), datetime.now(UTC)
     topic.push_many(rows(9))
     store.restore_topic("t", then)
@@ -57,7 +57,7 @@ def test_a_replacement_can_be_restored_to_a_time(store):
 
 @pytest.mark.parametrize("settings", [{}, {"history": "1h"}])
 def test_a_keyed_replacement_is_a_complete_table(store, settings):
-    create(store, key="n").keep_offsets()
+    create(store, key="n")
     topic = swap(store, key="n", **settings)
     store.maintain()
     assert stored(store) == [(4, 7), (5, 8)]
@@ -66,22 +66,12 @@ def test_a_keyed_replacement_is_a_complete_table(store, settings):
     assert store.revert_topic("t").table()["n"].to_pylist() == [0, 1, 2, 3]
 
 
-def test_a_replacement_conflicts_with_the_first_mark_and_can_be_repeated(store):
-    topic, draft = create(store), store.draft_topic("t", mode="overwrite")
-    topic.keep_offsets()
-    with pytest.raises(jjq.CommitConflict) as raised:
-        store.swap_topic(draft)
-    assert raised.value.details["precondition"] == "same_readers"
-    swap(store)
-    assert stored(store) == [(4, 7), (5, 8)]
-
-
 @pytest.mark.embedded
 @pytest.mark.parametrize("kind", ["overwrite", "delete"])
 def test_a_rebuilt_catalog_keeps_the_first_offset(directory, backend, kind):
     replace, start, expected = REPLACEMENTS[kind]
     with jjq.open(directory, maintenance=False) as store:
-        create(store).keep_offsets()
+        create(store)
         replace(store)
     for path in directory.glob("catalog*"):
         path.unlink()
@@ -95,14 +85,11 @@ def test_a_rebuilt_catalog_keeps_the_first_offset(directory, backend, kind):
 @pytest.mark.embedded
 @pytest.mark.parametrize("key", [None, "n"])
 def test_a_rebuilt_table_follows_the_old_end(store, key):
-    (raw := store.create_topic("raw")).push(b"old")
-    raw.keep_offsets()
+    store.create_topic("raw").push(b"old")
     (draft := store.draft_topic("raw")).push_many([*map(json.dumps, rows(0, 1)), "no JSON"])
     store.swap_topic(draft)
     store.create_pipe("raw", "t", name="p", key=key, dead_letter="dead", on_error="dead_letter")
     store.run_pipes()
-    for name in ("t", "dead"):
-        store.topic(name).keep_offsets()
     for start in (2, 4):
         store.rebuild_pipe("p")
         store.run_pipes()
@@ -133,18 +120,11 @@ def before_swaps(monkeypatch):
 
 @pytest.mark.embedded
 @pytest.mark.parametrize("key", [None, "n"])
-@pytest.mark.parametrize("is_marked_late", [False, True])
-def test_a_rebuilt_table_follows_rows_and_marks_that_came_during_the_rebuild(store, before_swaps, key, is_marked_late):
-    def mark():
-        store.topic("t").keep_offsets()
-        store.topic("dead").keep_offsets()
-
+def test_a_rebuilt_table_follows_rows_that_came_during_the_rebuild(store, before_swaps, key):
     (push := piped(store, key=key))(0)
     store.run_pipes()
-    if not is_marked_late:
-        mark()
     old_pipe = PipeRunner(store.backend.context, lambda pipe: not pipe.rebuild)
-    before_swaps.append(mark if is_marked_late else old_pipe.catch_up)
+    before_swaps.append(old_pipe.catch_up)
     store.rebuild_pipe("p", wait=False)
     for n in (1, 2):
         push(n)
@@ -159,10 +139,10 @@ def test_a_rebuilt_table_follows_rows_and_marks_that_came_during_the_rebuild(sto
 
 
 @pytest.mark.embedded
-def test_a_rebuild_finishes_beside_another_writer_of_its_marked_table(store, before_swaps):
+def test_a_rebuild_finishes_beside_another_writer_of_its_table(store, before_swaps):
     piped(store)(0)
     store.run_pipes()
-    (old := store.topic("t")).keep_offsets()
+    old = store.topic("t")
     pushed = []
     before_swaps += [lambda: pushed.append(old.push({"n": 9}))] * 10
     store.rebuild_pipe("p", accept_loss=True)
@@ -171,10 +151,9 @@ def test_a_rebuild_finishes_beside_another_writer_of_its_marked_table(store, bef
 
 @pytest.mark.embedded
 @pytest.mark.parametrize("name", ["raw", "t"])
-def test_a_deleted_pipe_continues_after_a_revert_of_its_marked_source_or_table(store, name):
+def test_a_deleted_pipe_continues_after_a_revert_of_its_source_or_table(store, name):
     (push := piped(store))(0)
     store.run_pipes()
-    store.topic(name).keep_offsets()
     store.rebuild_pipe("p")
     push(1)
     store.run_pipes()
@@ -193,7 +172,7 @@ def test_a_deleted_pipe_continues_after_a_revert_of_its_marked_source_or_table(s
 
 @pytest.mark.embedded
 def test_a_pipe_stops_if_its_position_was_in_the_base_of_a_reverted_source(store, monkeypatch):
-    (raw := store.create_topic("raw", cleanup_policy="compact", history="1h")).keep_offsets()
+    raw = store.create_topic("raw", cleanup_policy="compact", history="1h")
     raw.push_many(list(map(json.dumps, rows(0, 1))), keys=["a", "b"])
     store.create_pipe("raw", "t")
     store.run_pipes()
@@ -213,7 +192,6 @@ def test_a_deleted_pipe_blocks_no_correction_once_its_table_is_deleted(store):
     (push := piped(store))(0)
     store.run_pipes()
     store.delete_pipe("p")
-    store.topic("raw").keep_offsets()
     push(1)
     with pytest.raises(jjq.TopicInUse):
         store.delete_rows("raw", "_offset IN (0, 3)")
@@ -225,7 +203,7 @@ def test_a_reverted_topic_recognises_its_own_batches_but_not_the_undone_ones(sto
     def write(writer):
         store.topic("t").push_table(pa.table({"n": [4]}), writer_id=writer, batch_id=0)
 
-    create(store).keep_offsets()
+    create(store)
     write("kept")
     swap(store)
     write("undone")
@@ -238,7 +216,7 @@ def test_a_reverted_topic_recognises_its_own_batches_but_not_the_undone_ones(sto
 
 
 def test_a_dead_letter_is_revived_in_a_reverted_topic(store):
-    create(store).keep_offsets()
+    create(store)
     with store.channel("t", "c", create=True) as channel:
         channel.receive(4)[2].reject()
     store.delete_channel("t", "c")
@@ -256,7 +234,6 @@ def test_a_rebuild_of_a_reverted_table_needs_accept_loss_once_to_undo_a_redactio
     store.create_pipe("raw", "t")
     store.run_pipes()
     store.delete_pipe("t")
-    store.topic("t").keep_offsets()
     store.redact("t", "n = 0", columns=["_key"])
     swap(store)
     store.revert_topic("t")
@@ -270,7 +247,7 @@ def test_a_rebuild_of_a_reverted_table_needs_accept_loss_once_to_undo_a_redactio
 
 @pytest.mark.parametrize("is_revert", [False, True])
 def test_a_partition_that_a_replacement_brings_back_follows_its_old_end(store, is_revert):
-    (topic := create(store, partitions=2)).keep_offsets()
+    topic = create(store, partitions=2)
     topic.push_many(rows(4, 5), partition=1)
     swap(store, partitions=1)
     if not is_revert:
@@ -281,7 +258,7 @@ def test_a_partition_that_a_replacement_brings_back_follows_its_old_end(store, i
 
 @pytest.mark.embedded
 def test_adding_a_removed_partition_warns_that_its_offsets_start_again(store, caplog):
-    (topic := create(store, partitions=3)).keep_offsets()
+    topic = create(store, partitions=3)
     topic.push_many(rows(4), partition=2)
     swap(store, partitions=1)
     for count in (2, 3, 4):
@@ -289,11 +266,8 @@ def test_adding_a_removed_partition_warns_that_its_offsets_start_again(store, ca
     assert [record.args for record in caplog.records if record.levelname == "WARNING"] == [("t", [2])]
 
 
-@pytest.mark.parametrize("is_marked", [False, True])
-def test_a_revert_brings_back_settings_but_keeps_a_raised_retention(store, is_marked):
+def test_a_revert_brings_back_settings_but_keeps_a_raised_retention(store):
     topic = store.create_topic("t", retention="1h")
-    if is_marked:
-        topic.keep_offsets()
     topic.push(b"x" * 5000)
     store.overwrite_topic("t", [b"a"])
     store.alter_topic("t", max_record_bytes=1024, retention="2h")
@@ -304,7 +278,7 @@ def test_a_revert_brings_back_settings_but_keeps_a_raised_retention(store, is_ma
 
 def test_a_revert_needs_force_to_forget_that_keys_are_missing(store):
     with allowing_keyed_retention():
-        (topic := create(store, key="n", segment_rows=1, retention_segments=1)).keep_offsets()
+        topic = create(store, key="n", segment_rows=1, retention_segments=1)
     for n in (4, 5, 6):
         topic.push({"n": n})
     store.maintain()
@@ -320,7 +294,6 @@ def test_a_revert_needs_force_to_forget_that_keys_are_missing(store):
 @pytest.mark.parametrize("deletes", [False, True])
 def test_a_revert_needs_force_to_forget_the_sequence_of_a_delete(store, monkeypatch, caplog, deletes):
     topic = store.create_topic("t", schema={"n": int, "v": int}, key="n", sequence_by="v", history="1h", partitions=2)
-    topic.keep_offsets()
     topic.push_many([{"n": 1, "v": 5}, {"n": 2, "v": 5}])
     (topic.delete if deletes else topic.push)({"n": 2, "v": 9})
     for _ in range(3):

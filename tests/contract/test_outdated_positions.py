@@ -211,9 +211,8 @@ def test_time_between_a_backup_and_its_restore_is_refused(store, directory, tmp_
 
 
 @pytest.mark.embedded
-def test_reverted_marked_topic_still_refuses_a_time_that_a_restore_lost(store, directory, tmp_path):
+def test_reverted_topic_still_refuses_a_time_that_a_restore_lost(store, directory, tmp_path):
     topic = create(store, "users", [1], key="id")
-    topic.keep_offsets()
     before = datetime.now(UTC)
     recovery.backup(directory, tmp_path / "backup")
     topic.push({"id": 2})

@@ -27,11 +27,8 @@ def outcome(store, where, columns=None, *, only_count=False):
     return run_steps(store.backend.redact("visits", where, columns, only_count), None)
 
 
-@pytest.mark.parametrize("has_stable_offsets", [False, True])
 @pytest.mark.parametrize("undo", ["restore", "revert"])
-def test_earlier_versions_and_their_undo_lack_the_value(store, first_version, undo, has_stable_offsets):
-    if has_stable_offsets:
-        store.topic("visits").keep_offsets()
+def test_earlier_versions_and_their_undo_lack_the_value(store, first_version, undo):
     store.delete_rows("visits", "user = 0")
     assert store.redact("visits", "user = 2", columns=["email"]) == 1
     expected = [email(0), email(1), None, email(3)]

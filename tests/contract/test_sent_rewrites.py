@@ -86,8 +86,6 @@ def run_history(store, seed, context):
     draw = random.Random(seed)
     settings = [{}, {"retention": "30 days"}, {"cleanup_policy": "compact"}][seed % 3]
     topic = load_numbers(store, draw, settings)
-    if seed % 2:
-        topic.keep_offsets()
     load_times = sorted(segment.appended_at for segment in topic.segments() if segment.rows)
     states = []
     for _ in range(3):

@@ -231,7 +231,6 @@ def test_subscriber_of_a_lagging_stream_is_named(store, key):
     topic = create(store, key=key)
     push(topic, ann=1, bob=2, cy=3)
     store.create_subscriber("t", "stream").close()
-    topic.keep_offsets()
     topic.set_following("stream", True)
     store.delete_rows("t", "id = 2")
     with pytest.raises(jjq.TopicInUse) as refusal:

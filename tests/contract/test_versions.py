@@ -125,11 +125,11 @@ def test_revert_of_a_load_keeps_a_push_from_before_its_commit(store):
 
 def test_restore_to_offsets_of_a_replaced_topic_is_refused_or_warned_of(store, caplog):
     create(store).push_many(rows(1, 2, 3), partition=0)
-    store.delete_rows("t", "id = 1")
+    store.overwrite_topic("t", [row | {"_partition": 0} for row in rows(2, 3)])
     store.topic("t").push_many(rows(7, 8, 9), partition=0)
     with pytest.raises(jjq.InvalidArgument) as refused:
         store.restore_topic("t", {0: 3, 1: 0})
-    assert ids(store.restore_topic("t", {0: 4})) == [2, 3, 7, 8]
+    assert ids(store.restore_topic("t", {0: 7})) == [2, 3, 7, 8]
     assert "offsets from before" in caplog.text
     assert ids(store.restore_topic("t", version=refused.value.details["version"])) == [1, 2, 3]
 

@@ -159,9 +159,9 @@ def test_every_ledger_agrees_with_the_table(request, tmp_path, monkeypatch, back
             topic.push({"writer": "old", "n": n}, partition=n % 2)
             source.push("{}", key=f"old {n}")
         store.create_pipe("source", "t", start="latest")
-        broker, keeps_offsets = start({}), bool(kinds)
+        broker = start({})
         consumers = list(ledgers(consuming := Consumers(store, broker.ready), kinds))
-        lagging = consuming.lagging(1) if keeps_offsets else {}  # between the rows that are corrected
+        lagging = consuming.lagging(1) if kinds else {}  # between the rows that are corrected
         writer_kinds = [kind for kind in Writers.KINDS if kinds == Consumers.KINDS or kind != "dead"]
         writers = list(ledgers(writing := Writers(store, broker.ready), writer_kinds))
         faultless, corrected, checks, prepare = [*writers, *consumers], [], [], Handover.prepare
@@ -181,7 +181,7 @@ def test_every_ledger_agrees_with_the_table(request, tmp_path, monkeypatch, back
         if backend == "directory":  # staged files from the other writers leave the outcome of a resent push unknown
             faultless = [ledger for ledger in faultless if ledger.kind not in ("remote", "producer")]
         writing.may_lose_stages = backend == "directory"
-        kills = [*(("t", step) for step in STEPS), ("source", "commit" if keeps_offsets else "report")]
+        kills = [*(("t", step) for step in STEPS), ("source", "commit" if kinds else "report")]
         for n, (name, step) in enumerate(kills, 2):
             (tmp_path / step).touch()
             old_id = store.topic(name).id
@@ -200,7 +200,7 @@ def test_every_ledger_agrees_with_the_table(request, tmp_path, monkeypatch, back
         for kind, read in lagging.items():
             skipped = {row for row in rows if row[0] != "corrected" or kind != "stream"}
             wait_until(lambda read=read, skipped=skipped: not take(skipped, read()))
-        assert sum(bounds.start for bounds in store.topic("t").offsets()) == len(corrected) * keeps_offsets
+        assert sum(bounds.start for bounds in store.topic("t").offsets()) == len(corrected)
         assert_intact(store)
         offsets = [(bounds.start, bounds.end) for bounds in store.topic("t").offsets()]
     if backend == "directory":

@@ -17,7 +17,7 @@ def repair(path, pattern="catalog.db*"):
 
 def test_the_mark_survives_a_repair_without_a_backup(tmp_path):
     with jjq.open(tmp_path, maintenance=False) as store:
-        create(store).keep_offsets()
+        create(store)
         store.overwrite_topic("t", rows(0, 1))
     repair(tmp_path, "catalog*.db*")
     with jjq.open(tmp_path, maintenance=False) as store:

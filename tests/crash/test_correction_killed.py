@@ -83,7 +83,7 @@ def test_a_killed_swap_keeps_the_carried_records_and_the_positions(tmp_path, has
         store.topic("t").push({"n": 3})
         push_once(store)
         store.topic("t").push({"n": 5})
-    before, after = list(enumerate(range(6))), list(enumerate([0, 2, 3, 4, 5, -1], has_consumers))
+    before, after = list(enumerate(range(6))), list(enumerate([0, 2, 3, 4, 5, -1], 1))
     for number in itertools.count(1, by_tier(fast=47, default=11, full=1)):
         path = copy_store(tmp_path / "store", tmp_path / str(number))
 

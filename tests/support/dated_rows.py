@@ -12,9 +12,9 @@ def dated(days):
 
 
 def create_days(store, days):
-    """Creates a marked topic whose rows have the given days as their timestamps."""
+    """Creates a topic whose rows have the given days as their timestamps."""
     store.create_topic("t", schema={"n": int}, sync="none", segment_rows=3)
-    store.overwrite_topic("t", dated(days)).keep_offsets()
+    store.overwrite_topic("t", dated(days))
 
 
 def create_backdated(store):

@@ -43,10 +43,6 @@ def successor(reads: Statements | Driver, topic_id: str, name: str | None = None
     return topic if topic.continues(topic_id) else None
 
 
-def has_stable_offsets(reads: Statements | Driver, topic: TopicRow) -> bool:
-    return True
-
-
 def pushed_totals(tx: Statements, topic: TopicRow) -> tuple[int, int]:
     """The records and bytes that a topic without active segments counts as pushed, without `pushed_before`."""
     records, counted_bytes, closed_bytes = tx.rows("pushed_totals", topic_id=topic.id)[0]

@@ -55,7 +55,7 @@ def warning_of_lost_columns(draft: Topic, open_topic: Callable[[str], Topic]) ->
     lost_columns = set[str]()
     with contextlib.suppress(JjqError):  # the old topic may be missing or unreadable
         old_topic = open_topic(visible_name(draft.name))
-        if old_topic.row.schema_version > 1 and any(offsets.end for offsets in draft.offsets()):
+        if old_topic.row.schema_version > 1 and any(offsets.start < offsets.end for offsets in draft.offsets()):
             null_columns = _find_null_columns(draft, {*old_topic.select(None).names} & {*draft.select(None).names})
             lost_columns = null_columns - _find_null_columns(old_topic, null_columns)
     yield

@@ -50,6 +50,7 @@ from jjq.plans.target import StageOwner, WriteStore, topic_at
 from jjq.plans.write_details import with_counts
 from jjq.plans.written_keys import WrittenKeys, read_written_keys
 from jjq.reports import Progress, no_progress
+from jjq.scans.history import has_had_records
 
 ALL_ROWS: Predicate = Junction(True)
 _ADMITTED_ROWS = 1 << 20  # at once, to limit the memory for their keys
@@ -214,8 +215,8 @@ class ChangeRows(WritePlan):
         topic = store.topic(self.topic) if self.read_at is None else store.topic_by_id(self.read_at.topic_id)
         point = self.read_at or ReadPoint.of(topic)
         summary = RowSummary.combine(admitted)
-        if self.replaces is not None and not any(point.ends.values()):  # there is no row to compare a key with
-            summary = RowSummary()
+        if self.replaces is not None and not has_had_records(topic.row, point.ends.values()):
+            summary = RowSummary()  # there is no row to compare a key with
         deletes = list[StagedFile]()
         owner = batch.owner if batch else None
         inserted_count = deleted_count = 0

@@ -32,7 +32,6 @@ class Precondition(enum.Enum):
     NO_NEW_RECORDS = "gained records"
     NOT_TRIMMED = "had records removed"
     NOT_REDACTED = "had records redacted"
-    SAME_READERS = "got its first reader that holds its own offsets"
     # ChangeRows
     NO_OVERLAPPING_OVERWRITE = "had rows that this write replaces overwritten by another writer"
     KEYS_UNCHANGED = "had its key {key} changed by another writer"
@@ -62,7 +61,7 @@ def discarded_draft_error(topic: str) -> CommitConflict:
 
 def may_copy_again(error: BaseException) -> bool:
     """Whether a correction that failed like this may succeed with the same new rows; see `repeating.py`."""
-    preconditions = Precondition.SAME_TOPIC, Precondition.NO_NEW_RECORDS, Precondition.SAME_READERS
+    preconditions = Precondition.SAME_TOPIC, Precondition.NO_NEW_RECORDS
     return any(precondition.has_failed(error) for precondition in preconditions)
 
 

@@ -32,7 +32,7 @@ from jjq.plans.segment_reuse import copy_records
 from jjq.plans.written_keys import divide_into_rounds
 from jjq.reports import Progress, no_progress
 from jjq.scans.feed_commits import versions_after
-from jjq.scans.history import emptied_at, table_start_offsets
+from jjq.scans.history import emptied_at, has_had_records, table_start_offsets
 from jjq.scans.latest import rows_at_each
 from jjq.scans.past import PastTable, locate
 from jjq.scans.planning import lookup_parts
@@ -293,7 +293,7 @@ def _check_time(current_topic: Topic, past_state: PastTable[Topic], time_us: int
         )
     _check_write_at(past_state, time_us)
     is_before_creation = (
-        not any(past_state.end_offsets.values())
+        not has_had_records(topic.row, past_state.end_offsets.values())
         and time_us < topic.created_at
         and not topic.row.swap.was_current(time_us)
     )

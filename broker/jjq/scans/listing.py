@@ -7,6 +7,7 @@ import logging
 from jjq.base.checks import check_int, counted
 from jjq.errors import DamagedSegment, TopicDeleted
 from jjq.history.versions import ANY_VERSION, Version
+from jjq.scans.history import initial_start_offsets
 from jjq.scans.source import TableSource
 
 _log = logging.getLogger("jjq.topic")
@@ -26,7 +27,7 @@ def list_versions(topic: TableSource, count: int | None, *, record: bool) -> tup
         version_ends = {partition: end for partition, (end, _) in enumerate(versions[0].places)}
         return versions, sum(max(0, end - version_ends.get(partition, 0)) for partition, end in enumerate(end_offsets))
     is_replaced_since = versions and versions[0].timestamp > topic.row.named_at
-    return versions, 0 if is_replaced_since else sum(end_offsets)
+    return versions, 0 if is_replaced_since else max(0, sum(end_offsets) - sum(initial_start_offsets(topic.row)))
 
 
 def _current_end_offsets(topic: TableSource) -> tuple[str, list[int]]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 
 from jjq import Forbidden
+from jjq.scans.history import has_had_records
 from pyspark_jjq.options.parse import SinkOptions
 from pyspark_jjq.stores import find_topic, open_store
 
@@ -21,7 +22,7 @@ def apply_stream_settings(options: SinkOptions) -> None:
     topic = find_topic(store, str(options.topic))
     if topic is None or AWAITS_SETTINGS not in dict(topic.config.properties):
         return
-    if options.settings and not any(offsets.end for offsets in topic.offsets()):
+    if options.settings and not has_had_records(topic.row, (offsets.end for offsets in topic.offsets())):
         store.alter_topic(topic.name, properties={AWAITS_SETTINGS: None}, **options.settings)
         return
     with contextlib.suppress(Forbidden):  # the property has no effect once the table has rows

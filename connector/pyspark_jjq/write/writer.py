@@ -31,6 +31,7 @@ from jjq.plans.preconditions import check_may_change
 from jjq.plans.provenance import Provenance
 from jjq.plans.statements import end_statement, in_statement
 from jjq.plans.target import StageOwner
+from jjq.scans.history import has_had_records
 from pyspark_jjq.errors import message_first
 from pyspark_jjq.options.parse import SinkOptions, parse_sink
 from pyspark_jjq.session_tables import options_for_write
@@ -542,7 +543,7 @@ class StreamWriter(DataSourceStreamArrowWriter):
 
     def _is_unwritten(self, store: Store) -> bool:
         topic = store.topic_by_id(self.target.topic_id)
-        return not any(offsets.end for offsets in with_retries(topic.offsets))
+        return not has_had_records(topic.row, (offsets.end for offsets in with_retries(topic.offsets)))
 
     def abort(self, messages: list[WriterCommitMessage | None], batchId: int) -> None:
         abort_messages(self.target, messages, _statement_id(self.write_id, batchId))
@@ -550,7 +551,7 @@ class StreamWriter(DataSourceStreamArrowWriter):
 
 def warn_if_new(topic: Topic) -> None:
     """Warn that `toTable` may have recreated a dropped target. Earlier batches may also just have had no output."""
-    if not any(offsets.end for offsets in topic.offsets()):
+    if not has_had_records(topic.row, (offsets.end for offsets in topic.offsets())):
         log.warning(
             "this query continues from a checkpoint, but table %r has never had a row. If the table was dropped or "
             "renamed, the new one lacks the query's earlier rows; to write all rows again, use an empty table and a "

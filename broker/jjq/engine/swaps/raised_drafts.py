@@ -8,19 +8,15 @@ from __future__ import annotations
 
 import contextlib
 
-from jjq.access.read_point import ReadPoint
-from jjq.columns.declared_key import without_deleted
 from jjq.engine import topics
-from jjq.engine.swaps.correction_drafts import reuses_offsets, start_at, used_end_offsets
-from jjq.engine.swaps.drafts import OpenTopic, fill
-from jjq.engine.swaps.hidden_topics import draft_name
+from jjq.engine.swaps.correction_drafts import reuses_offsets, used_end_offsets
+from jjq.engine.swaps.drafts import OpenTopic
+from jjq.engine.swaps.shifted_copies import SourceChanged, shifted_copy
 from jjq.engine.swaps.swap_state import SwapState
 from jjq.engine.write import objects
-from jjq.engine.write.staging import EngineStage
 from jjq.errors import TopicDeleted
-from jjq.format import kafka_routing
-from jjq.model import SWAP, StagedFile, TopicRow, is_hidden, visible_name
-from jjq.plans.copies import RecordScan, stage_records
+from jjq.model import TopicRow, is_hidden, visible_name
+from jjq.plans.preconditions import Precondition
 from jjq.storage.context import Context
 
 
@@ -39,37 +35,20 @@ def raise_offsets(
 ) -> TopicRow:
     """Returns the draft, or a copy with higher offsets if the draft would reuse offsets that readers may have passed.
 
-    The copy starts `gap` offsets after the present topic's end. `cleanup` deletes it unless it has been swapped in.
+    The copy starts at least `gap` offsets after the present topic's end. `cleanup` deletes it after an error.
     """
     name = visible_name(draft.name)
     old_topic = context.catalog.topic(name)
     end_offsets = used_end_offsets(old_topic, open_topic(context, old_topic).offsets()) if old_topic else []
     if not reuses_offsets(draft, end_offsets):
         return draft
-    source = open_topic(context, context.topic_row(draft.id))
     state = draft.swap._replace(pipes=())  # so that maintenance removes the copy after a crash
-    copy = topics.create(
-        context,
-        draft_name(name),
-        draft.partitions,
-        without_deleted(source.schema) if source.key else source.schema,
-        exist_ok=False,
-        settings={},
-        defaults=source.config,
-        earlier_key_fields=topics.key_fields(source.row),
-        stored_state={SWAP: state.to_stored_fields()} | kafka_routing.inherited_entries(source.row),
-    )
-    cleanup.callback(discard_draft, context, copy.id)
-    copy = start_at(context, copy, [end + gap for end in end_offsets])
-    records = RecordScan(source, ReadPoint.of(source)._end_positions())
-    files = list[StagedFile]()
-    # The copy can share the draft's segments but not its base snapshots, so a base requires rewriting the records.
-    if source._base_snapshots():
-        stage_records(lambda: EngineStage(context), open_topic(context, copy), records.read_for_copy(), files)
-    slices = [log_slice for part in records.plan() for log_slice in part.pieces]
-    if slices:
-        fill(context, open_topic, copy.id, draft.id, files or slices)
-        objects.share(context, [draft.id], copy.id)
+    min_offsets = [end + gap for end in end_offsets]
+    try:
+        copy = cleanup.enter_context(shifted_copy(context, open_topic, context.topic_row(draft.id), state, min_offsets))
+    except SourceChanged:
+        raise Precondition.NO_NEW_RECORDS.conflict(name) from None  # the caller may copy again
+    objects.share(context, [draft.id], copy.id)
     return copy
 
 

@@ -38,7 +38,8 @@ def test_imports_help_and_a_first_open_load_only_what_they_need(tmp_path):
     assert {name for name in plain if name.startswith("jjq.")} == {
         *("jjq._exports", "jjq._ranges", "jjq.errors"),
         *("jjq.api", "jjq.api.produce", "jjq.api.produce.open_producers"),
-        *("jjq.base", "jjq.base.checks", "jjq.base.clock", "jjq.base.forks", "jjq.base.imports", "jjq.base.urls"),
+        *("jjq.base", "jjq.base.checks", "jjq.base.clock", "jjq.base.forks", "jjq.base.imports"),
+        *("jjq.base.release", "jjq.base.urls"),
     }
     assert not backends & {"jjq.catalog", "jjq.directory", "jjq.server", "click"}
     assert not usage & {*EMBEDDED, *REMOTE, *OPTIONAL}

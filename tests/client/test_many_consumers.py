@@ -109,13 +109,13 @@ def test_further_connections_through_a_load_balancer_reach_the_same_broker(
 ):
     monkeypatch.setattr(brokers, "_CONSUMER_CALLS", 2)
     with running_cluster(database, bucket, tmp_path, size=2) as cluster, proxy(cluster.nodes[0].port) as balancer:
-        action, states = brokers.BrokerLink.action, []
+        hello, states = brokers.BrokerLink.hello, []
 
-        def balanced(link, name, *arguments):
+        def balanced(link, options):
             balancer.target = cluster.nodes[0 < balancer.connections <= strays].port
-            return action(link, name, *arguments)
+            return hello(link, options)
 
-        monkeypatch.setattr(brokers.BrokerLink, "action", balanced)
+        monkeypatch.setattr(brokers.BrokerLink, "hello", balanced)
         with jjq.connect(balancer.url, on_state=states.append) as store:
             with waiting(store, 3):
                 assert calls_of(store.backend.connection._link) == ([2, 1] if strays == 1 else [3])

@@ -10,7 +10,7 @@ import pytest
 from pyarrow import flight
 
 import jjq
-from tests.compat.harness import V0_1, V0_17
+from tests.compat.harness import V0_1, V0_17, run_cli
 from tests.support.brokers import NO_CHILDREN
 from tests.support.flight import RunningServer, code_of, failure
 from tests.support.proxy import proxy
@@ -133,6 +133,8 @@ def test_client_refuses_an_earlier_broker_also_if_it_takes_over(tmp_path):
             jjq.connect(f"jjq://127.0.0.1:{port}")
         for fact in ("jjq 0.17.0", f"upgrade the broker to jjq {jjq.__version__}"):
             assert fact in str(caught.value)
+        result = run_cli(["topic", "list", "--broker", f"jjq://127.0.0.1:{port}"])
+        assert (result[0], "upgrade the broker" in result[2]) == (1, True)
 
         with (
             contextlib.closing(RunningServer(tmp_path / "current")) as server,

@@ -185,7 +185,7 @@ class Connection:
         return self.call_with_retries(lambda client, _: client.action(name, {"args": args}, self.options(answer_s)))
 
     def ask_on_stream(self, name: str, /, *, answer_s: float = ANSWER_S, **args: Any) -> Any:
-        """Runs a frequent read-only action, on a consumer's stream if the broker offers one."""
+        """Runs a frequent read-only action, on a consumer's stream unless the broker refuses one."""
 
         def send(client: BrokerLink, _: bool) -> Any:
             reply = self._streams.send(client, name, wire.encode_action({"args": args}), answer_s)

@@ -21,6 +21,7 @@ from tests.bench.kafka.artifacts import Missing, fetch
 from tests.bench.kafka.broker import broker
 from tests.bench.run import Run
 from tests.bench.table import Row, at_most
+from tests.compat.earlier_release import with_earlier_format
 from tests.compat.harness import V0_10
 
 RELEASE = f"jjq {V0_10}"
@@ -49,7 +50,8 @@ def _measure(run: Run, workload: str, side: str, environment: dict[str, str], ad
         for name in names:
             start_job.feed(FORMATS[side], address, name, 1000)
         command = [sys.executable, start_job.__file__, workload, FORMATS[side], address, *names]
-        done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+        with with_earlier_format("store") if side == RELEASE else contextlib.nullcontext():
+            done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
         assert done.returncode == 0, done.stderr[-3000:]
         if FORMATS[side] == "jjq":
             with jjq.open("store", maintenance=False) as store:

@@ -1,6 +1,7 @@
 """Programs of an earlier release that use a store beside this one, and reads that must not raise a store's format."""
 
 import contextlib
+import json
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -8,6 +9,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import jjq
+from jjq.base.urls import is_database_url
 from tests.compat.harness import V0_17, Release, run_cli
 
 FILL = """
@@ -47,10 +49,36 @@ def open_in(release: Release, location: Path | str) -> Iterator[tuple[int, Calla
         yield process.pid, evaluate
 
 
+@contextlib.contextmanager
+def with_earlier_format(location: Path | str) -> Iterator[None]:
+    """Lets an earlier release open a store that a test has filled, to add a state that only that release writes."""
+    old_format = _set_format(location, 1)
+    try:
+        yield
+    finally:
+        _set_format(location, old_format)
+
+
+def _set_format(location: Path | str, number: int) -> int:
+    """Returns the former format."""
+    if is_database_url(location):
+        import psycopg
+
+        with psycopg.connect(location) as connection:
+            (old_format,) = connection.execute("SELECT format FROM jjq.store").fetchone()
+            connection.execute("UPDATE jjq.store SET format = %s", [number])
+        return old_format
+    path = Path(location, "jjq.json")
+    identity = json.loads(path.read_text())
+    identity.pop("crc32c", None)
+    path.write_text(json.dumps(identity | {"format": number}))
+    return identity["format"]
+
+
 def refusal_of(release: Release, *calls: str) -> list[str]:
     """Makes some calls in a release, and returns the code of each one's error."""
     program = (
-        "import sys, jjq, jjq.recovery\nfor call in sys.argv[1:]:\n"
+        "import sys, jjq; from importlib import import_module\nfor call in sys.argv[1:]:\n"
         "    try: eval(call); print('accepted')\n    except jjq.JjqError as error: print(error.code)"
     )
     return release.python("-c", program, *calls).split()

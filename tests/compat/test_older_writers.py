@@ -1,8 +1,11 @@
 """Stored states that only an earlier release writes, and that no fixture has. The release's code only prepares them."""
 
+import contextlib
+
 import pytest
 
 import jjq
+from tests.compat.earlier_release import with_earlier_format
 from tests.compat.harness import V0_3, V0_4, V0_6, V0_10
 from tests.readers.model import moment
 from tests.support.cold import maintain, values
@@ -18,7 +21,8 @@ pytestmark = pytest.mark.slow
 def write_with(release, location, *statements):
     """Run statements on the release, with `store` open."""
     lines = ["import sys, jjq, pyarrow as pa", "with jjq.open(sys.argv[1], maintenance=False) as store:"]
-    release.python("-c", "\n".join([*lines, *(f"    {statement}" for statement in statements)]), location)
+    with with_earlier_format(location) if (location / "jjq.json").exists() else contextlib.nullcontext():
+        release.python("-c", "\n".join([*lines, *(f"    {statement}" for statement in statements)]), location)
 
 
 def test_table_of_a_released_pipe_keeps_its_types_until_it_is_rebuilt(tmp_path):

@@ -80,9 +80,8 @@ def format_of(path):
 def files_of(path):
     """The contents of a store, without the files that SQLite and the locks need in order to open it."""
     is_temporary = ("-shm", "-wal", ".lock", "/lock", "/waiting", "/ring")
-    return {
-        file: file.read_bytes() for file in path.rglob("*") if file.is_file() and not str(file).endswith(is_temporary)
-    }
+    files = [file for file in path.rglob("*") if file.is_file() and not str(file).endswith(is_temporary)]
+    return {file.relative_to(path): file.read_bytes() for file in files}
 
 
 def rows_of(store):
@@ -185,12 +184,13 @@ def test_writes_are_refused_while_a_release_has_the_store_open(path, release):
 @pytest.mark.parametrize(
     "release", [V0_17, *(pytest.param(each, marks=pytest.mark.exhaustive) for each in RELEASES[:-1])], ids=str
 )
-def test_release_refuses_the_raised_store_and_changes_nothing(path, tmp_path, release):
+def test_release_refuses_the_raised_store_and_changes_nothing(path, release):
     assert migration.upgrade(path) == (1, 3)
     before = files_of(path)
     calls = [f"jjq.open({str(path)!r})", f"jjq.open({str(path)!r}, read_only=True)"]
-    calls += [f"jjq.recovery.{name}({str(path)!r})" for name in ("repair", "verify")]
-    assert refusal_of(release, *calls) == ["store_format"] * 4
+    if release != V0_1:
+        calls += [f"import_module('jjq.recovery').{name}({str(path)!r})" for name in ("repair", "verify")]
+    assert refusal_of(release, *calls) == ["store_format"] * len(calls)
     assert files_of(path) == before
 
 
@@ -262,8 +262,7 @@ def test_killed_upgrade_leaves_the_old_store_or_the_new_format(released, tmp_pat
         has_died = dies(lambda: jjq.open(path, maintenance=False).topic("log").push(b"c"), number, part)  # noqa: B023
         formats.append(format_of(path))
         if formats[-1] == 1:
-            segments = {file.name: data for file, data in files_of(path / "topics").items()}
-            assert segments == {file.name: data for file, data in files_of(released / "topics").items()}
+            assert files_of(path / "topics") == files_of(released / "topics")
         with jjq.open(path, maintenance=False) as store:
             store.topic("log").push(b"d")
             assert values(store.topic("log")) in ([b"a", b"b", b"d"], [b"a", b"b", b"c", b"d"])

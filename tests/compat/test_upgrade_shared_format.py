@@ -60,7 +60,11 @@ def test_first_write_raises_the_format_and_fences_the_release(url, database):
         report = store.maintain()
         assert (report.errors, report.busy) == ([], False)
         assert values(store.topic("log")) == [b"a", b"b", b"c", b"d"]
-    calls = [f"jjq.open({url!r})", f"jjq.open({url!r}, read_only=True)", f"jjq.recovery.repair({url!r})"]
+    calls = [
+        f"jjq.open({url!r})",
+        f"jjq.open({url!r}, read_only=True)",
+        f"import_module('jjq.recovery').repair({url!r})",
+    ]
     assert refusal_of(V0_17, *calls) == ["store_format"] * 3
 
 

@@ -11,6 +11,7 @@ from jjq.format.codec import BATCH, ENTRY_SIZE, unpack_entries
 from jjq.format.requests import Append
 from jjq.recovery import repair
 from jjq.storage.upkeep import STAGED_US
+from tests.compat.earlier_release import with_earlier_format
 from tests.compat.harness import V0_8
 from tests.crash.checks import assert_seeks_find_every_record, open_alone
 from tests.crash.mixed_writes import PRODUCER, values_of
@@ -84,7 +85,9 @@ def test_recovery_from_an_outdated_catalog_keeps_the_later_records(written, tmp_
 @pytest.mark.slow
 @pytest.mark.parametrize("state", ["active", "rolled"])
 def test_repair_corrects_the_times_that_an_older_recovery_indexed(written, tmp_path, monkeypatch, state):
-    V0_8.python("-c", f"import jjq; jjq.open({str(tmp_path / 'store')!r}, maintenance=False).topic('t').offsets()")
+    path = tmp_path / "store"
+    with with_earlier_format(path):
+        V0_8.python("-c", f"import jjq; jjq.open({str(path)!r}, maintenance=False).topic('t').offsets()")
     monkeypatch.undo()
     with open_alone(tmp_path / "store") as store:
         if state == "rolled":

@@ -9,6 +9,7 @@ import pyarrow.parquet as pq
 import pytest
 
 import jjq
+from tests.compat.earlier_release import with_earlier_format
 from tests.compat.harness import V0_12
 from tests.support.delta import assert_equal, commits, copied, exported, opened
 from tests.support.loading import load
@@ -176,7 +177,8 @@ def test_copy_that_0_12_wrote_is_updated(store, tmp_path):
         log.trim(-4)
         keyed.push_many(rows)
         if turn == 0:
-            V0_12.python("-c", program)
+            with with_earlier_format(store.path):
+                V0_12.python("-c", program)
         for name, lake, _ in copies:
             result = store.export_delta(name, lake, grace_hours=0 if turn == 1 else None)
             assert result.action == ("rewrite" if turn == 1 else "none")

@@ -9,6 +9,7 @@ from jjq import migration, recovery
 from jjq.catalog import versions
 from jjq.catalog.channels import set_append_only
 from jjq.engine.swaps import hidden_topics
+from tests.compat.earlier_release import with_earlier_format
 from tests.compat.harness import V0_7, run_cli
 from tests.support.locations import location as location
 from tests.support.locations import store as store
@@ -95,7 +96,8 @@ def test_numbers_jump_after_a_failover(shared):
 @pytest.mark.slow
 def test_versions_cover_an_older_release_and_continue_after_a_migration(tmp_path, database):
     def load(location, n, where):
-        V0_7.python("-c", f"import jjq; jjq.open({str(location)!r}).overwrite_topic('t', {rows(n)}, {where!r})")
+        with with_earlier_format(location):
+            V0_7.python("-c", f"import jjq; jjq.open({str(location)!r}).overwrite_topic('t', {rows(n)}, {where!r})")
 
     with jjq.open(tmp_path / "store", maintenance=False) as store:
         create(store).push_many(rows(1))

@@ -9,6 +9,7 @@ import pytest
 
 import jjq
 from pyspark_jjq.debezium.saved_types import SavedTypes
+from tests.compat.earlier_release import with_earlier_format
 from tests.compat.harness import V0_6
 from tests.pipes.decoding import decode
 from tests.support.brokers import create_token_secret, serving
@@ -124,7 +125,8 @@ def test_pipe_from_a_release_without_saved_types_warns_of_rounding(tmp_path, cap
     with jjq.open(tmp_path / "old", maintenance=False) as store:
         table, output = mysql_table(store), Pipe(store)
         send(table, 1, decimal(10, 4), unscaled(12567))
-        V0_6.python("-c", f"import jjq; assert not jjq.open({str(tmp_path / 'old')!r}).run_pipes()[0].problem")
+        with with_earlier_format(store.path):
+            V0_6.python("-c", f"import jjq; assert not jjq.open({store.location!r}).run_pipes()[0].problem")
         send(table, 2, decimal(10, 2), unscaled(200))
         assert (len(output.rows()), len(caplog.messages)) == (2, 1)
 

@@ -17,6 +17,7 @@ from pyspark.sql.streaming import StatefulProcessor
 import jjq
 import pyspark_jjq
 from pyspark_jjq.versions import SPARK
+from tests.compat.earlier_release import with_earlier_format
 from tests.compat.harness import V0_10, run_python
 from tests.spark.programs import stateful_sums
 from tests.spark.programs.real_time_job import SETTINGS, writer_of
@@ -271,7 +272,8 @@ def test_a_stateful_query_continues_from_a_release_and_with_another_select(own, 
     topic, arguments = store.topic("t"), (store.location, str(tmp_path / "checkpoint"))
     variables = V0_10.environment()
     variables["PYTHONPATH"] += os.pathsep + str(Path(pyspark.__file__).parents[1])  # this run's version of Spark
-    run_python(stateful_sums.__file__, *arguments, "id", "k", "a AS amount", env=variables)
+    with with_earlier_format(store.location):
+        run_python(stateful_sums.__file__, *arguments, "id", "k", "a AS amount", env=variables)
     push(topic, range(30, 60))
     stateful_sums.run(own, *arguments, "id", "k", "a AS amount")
     push(topic, range(50, 80))

@@ -38,7 +38,7 @@ def test_planned_tasks_finish_on_the_earlier_topic(store, change):
     assert {row["_topic"] for each in found for row in each} <= {"t", "u"}
 
 
-def test_a_stream_fails_after_a_swap_and_continues_after_a_revert(store):
+def test_a_stream_that_a_swap_stopped_continues_after_a_revert_with_the_option(store):
     store.create_topic("t", schema={"id": int}).push({"id": 1})
     reader = stream(store, startingOffsets="earliest")
     position, _ = advance(reader, reader.initialOffset())
@@ -46,7 +46,7 @@ def test_a_stream_fails_after_a_swap_and_continues_after_a_revert(store):
     with pytest.raises(jjq.DataLoss):
         advance(reader, position)
     store.revert_topic("t").push({"id": 2})
-    assert [row["id"] for row in advance(stream(store), position)[1]] == [2]
+    assert [row["id"] for row in advance(stream(store, skipChangeCommits=True), position)[1]] == [2]
 
 
 @pytest.mark.parametrize("is_emptied", [False, True])

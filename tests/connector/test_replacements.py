@@ -38,7 +38,7 @@ def test_version_and_time_are_read_with_the_columns_of_their_topic(store, topic)
     assert ids(readers.rows(reader, reader.partitions())) == [1, 2]
     listed = adapter.scan(adapter.table("t$versions"), columns=["operation", "version"])
     assert listed == [("push", 4), ("revert", 3), ("replace", 2), ("push", 1), ("create", 0)]
-    topic.trim({0: 1})
+    store.topic("t").trim(-1)
     for read in (reader.partitions, lambda: adapter.scan(table, options={"failOnDataLoss": "false"})):
         with pytest.raises(jjq.DataLoss):
             read()

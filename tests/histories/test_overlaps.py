@@ -31,7 +31,7 @@ def test_a_load_keeps_the_rules_beside_another_writer(sites, shape, before, step
 @pytest.mark.parametrize("append", ["push_many", "send_to_kafka"])
 def test_a_revert_keeps_the_rules_beside_appends(sites, append, force):
     with two_writers(sites("directory", shape=TYPED, partitions=2)) as (owner, other):
-        interruption = Interruption("fill_draft", lambda: other.run_now(append))
+        interruption = Interruption("plan_intact", lambda: other.run_now(append))
         owner.run_now("revert", force=force, beside=lambda: interruption)
         assert interruption.has_run, interruption.steps
 

@@ -227,13 +227,11 @@ class Model:
         self.topic = self.store.swap_topic(self.topic)
 
     def correct(self):
-        """Deletes a key beside a consumer, so that the offsets start above 0, and carries a write over."""
+        """Deletes a key, so that the offsets start above 0, and carries a write over."""
         gone, prepare = self.log[0].id, Handover.prepare
         self.log, self.in_base = [change for change in self.base_and_records() if change.id != gone], []
-        self.store.create_subscriber("t", "ahead", start="latest")
         with mock.patch.object(Handover, "prepare", lambda handover: (self.write(), prepare(handover))):
             self.store.delete_rows("t", f"_key = '{gone}'")
-        self.store.delete_subscriber("ahead")
         self.topic = self.store.topic("t")
 
     def revert(self):

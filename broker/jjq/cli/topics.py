@@ -431,10 +431,10 @@ def versions(cli: Invocation, topic: str, limit: int | None) -> None:
 @_name
 @click.option("--force", is_flag=True, help="Revert even if the topic has gained records since it was swapped in.")
 def revert(cli: Invocation, topic: str, force: bool) -> None:
-    """Swap a topic with the one that it replaced.
+    """Replace a topic with a copy of the one that it replaced.
 
     An overwritten or replaced topic is kept for a day. Reverting again undoes this. If the last overwrite only appended,
-    the topic is replaced by a copy of its earlier records.
+    the copy has the topic's earlier records. Its offsets follow the present end.
     """
     with cli.open() as store:
         _show_outcome(cli, store.revert_topic(topic, force=force), "reverted")

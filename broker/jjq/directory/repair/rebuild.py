@@ -50,7 +50,7 @@ from jjq.errors import SchemaMismatch
 from jjq.format.codec import NO_TS, stream_head
 from jjq.format.sealed import file_crc
 from jjq.history.epochs import epoch_s
-from jjq.model import Segment, TableSnapshot, TopicRow, WriterInfo, is_hidden
+from jjq.model import DRAFT_PREFIX, Segment, TableSnapshot, TopicRow, WriterInfo, is_hidden
 from jjq.reports import LostRange, RepairReport
 from jjq.scans.history import emptied_at
 from jjq.storage.reader import LOST
@@ -361,7 +361,7 @@ class CatalogRebuild:
         if snapshot is not None:
             self._base_snapshots.append(snapshot)
             start = snapshot.end
-        elif has_bases(topic.row.config) and start > emptied_at(topic.row, partition):
+        elif has_bases(topic.row.config) and start > emptied_at(topic.row, partition) and not _is_copy(topic.row):
             self._report.gone.append(
                 f"partition {partition} of topic {topic.row.name!r} has no base; the rows set before offset {start} are lost"
             )
@@ -560,3 +560,8 @@ def _has_partition(catalog: Catalog, partition_id: PartitionId) -> bool:
 
 def _has_segments(directory: Path) -> bool:
     return int(directory.name) < MAX_PARTITIONS and bool(layout.segment_files(directory))
+
+
+def _is_copy(topic: TopicRow) -> bool:
+    """Whether a draft's bases can only be copies of another topic's, which a killed revert may not have written yet."""
+    return topic.name.startswith(DRAFT_PREFIX) and bool(topic.swap.continues) and not topic.swap.pipes

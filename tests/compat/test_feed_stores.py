@@ -1,4 +1,4 @@
-"""A release's change feeds keep their commits, its streams of them carry on, and its marked topics keep their offsets."""
+"""A release's change feeds keep their commits, its streams of them carry on, and its topics keep their offsets."""
 
 import json
 
@@ -38,10 +38,10 @@ def test_changes_keep_their_versions_and_times(store, tmp_path):
     assert [row[1:3] for row in later] == [[1, "delete"], [2, "delete"], [1, "insert"]]
 
 
-def test_only_the_marked_topic_keeps_its_offsets(store):
+def test_topics_keep_their_offsets_with_or_without_a_mark(store):
     for name in ("marked", "unmarked"):
         store.delete_rows(name, "id = 2")
-    assert [store.topic(name).push({"id": 6}).offset for name in ("marked", "unmarked")] == [6, 5]
+    assert [store.topic(name).push({"id": 6}).offset for name in ("marked", "unmarked")] == [6, 6]
 
 
 @pytest.mark.spark

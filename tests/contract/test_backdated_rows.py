@@ -1,6 +1,7 @@
 """A range of time has its rows, even those that an overwrite had to write after newer records."""
 
 import random
+import time
 
 import pytest
 
@@ -102,6 +103,31 @@ def test_days_keep_their_rows_in_versions_and_copies(store):
     store.overwrite_topic("t", [{"n": 0}])
     assert by_day(store.restore_topic("t", version=version)) == DAYS
     assert by_day(store.rename_topic("t", "u")) == DAYS
+
+
+@pytest.mark.parametrize("partitions", [1, 2])
+def test_days_keep_their_rows_if_the_whole_topic_is_written_back(store, partitions):
+    table = create_backdated(store).read(metadata=["_timestamp"]).read_all()
+    store.alter_topic("t", partitions=partitions)
+    topic = store.overwrite_topic("t", table.append_column("_partition", [[n % partitions for n in range(7)]]))
+    assert list(map(sorted, by_day(topic))) == DAYS
+
+
+@pytest.mark.embedded
+def test_retention_keeps_backdated_rows_for_their_own_period(store, monkeypatch):
+    def pass_hours(hours):
+        monkeypatch.setattr(time, "time_ns", lambda clock=time.time_ns: clock() + hours * 3600 * 10**9)
+        store.maintain()
+        store.maintain()
+
+    create_days(store, {10: 1, 20: 2, 30: 3})
+    store.alter_topic("t", retention="10h")
+    pass_hours(6)
+    store.overwrite_topic("t", dated({21: 2}), "n IN (20, 21)")
+    pass_hours(6)
+    assert numbers(store) == [21]
+    pass_hours(6)
+    assert numbers(store) == []
 
 
 @pytest.mark.embedded

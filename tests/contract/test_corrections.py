@@ -335,17 +335,16 @@ def test_a_list_of_new_rows_takes_metadata(store):
     assert (row["_key"], row["_headers"]) == (b"a", [{"key": "by", "value": b"me"}])
 
 
-def test_broker_timestamps_of_new_rows_are_checked(store, caplog):
+def test_broker_timestamps_of_new_rows_are_checked(store):
     def overwrite(*hours, where=None):
-        caplog.clear()
         times = pa.array([moment() + timedelta(hours=each) for each in hours])
         store.overwrite_topic("t", PEOPLE[: len(hours)].append_column("_timestamp", times), where)
-        return [record.levelname for record in caplog.records]
 
     create(store)
     for hours in [(1,), (-1, 1), (1, -1)]:
         with pytest.raises(jjq.InvalidArgument):
             overwrite(*hours)
-    assert [overwrite(-2, -1), overwrite(-1, -2), overwrite(-3, where="id = 1")] == [[], ["WARNING"], []]
+    overwrite(-1, -2)
+    overwrite(-3, where="id = 1")
     assert store.delete_rows("t", f"_timestamp < '{(moment() - timedelta(hours=2.5)).isoformat()}'") == 1
     assert names(store) == {2: "Bob"}

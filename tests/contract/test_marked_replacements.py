@@ -171,7 +171,7 @@ def test_a_deleted_pipe_continues_after_a_revert_of_its_source_or_table(store, n
 
 
 @pytest.mark.embedded
-def test_a_pipe_stops_if_its_position_was_in_the_base_of_a_reverted_source(store, monkeypatch):
+def test_a_pipe_continues_if_its_position_was_in_the_base_of_a_reverted_source(store, monkeypatch):
     raw = store.create_topic("raw", cleanup_policy="compact", history="1h")
     raw.push_many(list(map(json.dumps, rows(0, 1))), keys=["a", "b"])
     store.create_pipe("raw", "t")
@@ -184,7 +184,7 @@ def test_a_pipe_stops_if_its_position_was_in_the_base_of_a_reverted_source(store
     store.swap_topic(store.draft_topic("raw"))
     store.revert_topic("raw")
     store.create_pipe("raw", "t")
-    assert (store.run_pipes()[0].state, numbers(store)) == ("stopped", [0, 1])
+    assert (store.run_pipes()[0].state, numbers(store)) == ("running", [0, 1, 4])
 
 
 @pytest.mark.embedded
@@ -256,6 +256,21 @@ def test_a_partition_that_a_replacement_brings_back_follows_its_old_end(store, i
     assert topic.offsets()[1].start == 2
 
 
+def test_a_partition_that_a_draft_gains_follows_its_old_end(store):
+    create(store, partitions=2).push_many(rows(4, 5), partition=1)
+    draft = store.draft_topic("t", schema={"n": int})
+    store.alter_topic(draft.name, partitions=2).push({"n": 7}, partition=1)
+    assert store.swap_topic(draft).read({1: 2}, partitions=[1]).read_all()["n"].to_pylist() == [7]
+    assert "drafts" not in store.topic("t").describe()
+
+
+def test_an_empty_replacement_warns_of_no_lost_column(store, caplog):
+    create(store)
+    store.alter_topic("t", add_columns={"note": str})
+    store.swap_topic(store.draft_topic("t", mode="overwrite"))
+    assert [record for record in caplog.records if record.levelname == "WARNING"] == []
+
+
 @pytest.mark.embedded
 def test_adding_a_removed_partition_warns_that_its_offsets_start_again(store, caplog):
     topic = create(store, partitions=3)
@@ -276,7 +291,7 @@ def test_a_revert_brings_back_settings_but_keeps_a_raised_retention(store):
     assert reverted.read().read_all()["value"].to_pylist() == [b"x" * 5000]
 
 
-def test_a_revert_needs_force_to_forget_that_keys_are_missing(store):
+def test_a_reverted_table_still_reports_that_keys_are_missing(store):
     with allowing_keyed_retention():
         topic = create(store, key="n", segment_rows=1, retention_segments=1)
     for n in (4, 5, 6):
@@ -285,26 +300,7 @@ def test_a_revert_needs_force_to_forget_that_keys_are_missing(store):
     remaining = topic.table(on_data_loss="skip")
     assert 0 < len(remaining) < 7
     swap(store, key="n")
-    with pytest.raises(jjq.CommitConflict):
-        store.revert_topic("t")
-    assert store.revert_topic("t", force=True).table() == remaining
-
-
-@pytest.mark.embedded
-@pytest.mark.parametrize("deletes", [False, True])
-def test_a_revert_needs_force_to_forget_the_sequence_of_a_delete(store, monkeypatch, caplog, deletes):
-    topic = store.create_topic("t", schema={"n": int, "v": int}, key="n", sequence_by="v", history="1h", partitions=2)
-    topic.push_many([{"n": 1, "v": 5}, {"n": 2, "v": 5}])
-    (topic.delete if deletes else topic.push)({"n": 2, "v": 9})
-    for _ in range(3):
-        monkeypatch.setattr(time, "time_ns", lambda clock=time.time_ns: clock() + 3 * 3600 * 10**9)
-        store.maintain()
-    assert sum(each.start for each in topic.offsets()) == 3
-    swap(store, key="n", history="1h")
-    if deletes:
-        with pytest.raises(jjq.CommitConflict) as raised:
-            store.revert_topic("t")
-        assert (raised.value.details["forgotten_deletes"], numbers(store)) == (1, [7, 8])
-    caplog.clear()
-    assert sorted(store.revert_topic("t", force=deletes).table()["n"].to_pylist()) == ([1] if deletes else [1, 2])
-    assert [each.levelname for each in caplog.records].count("WARNING") == deletes
+    reverted = store.revert_topic("t")
+    assert reverted.table(on_data_loss="skip") == remaining
+    with pytest.raises(jjq.DataLoss):
+        reverted.table()

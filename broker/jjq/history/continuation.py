@@ -167,13 +167,19 @@ class Continuation(NamedTuple):
         floor = _get_or_zero(self.series_floors, partition)
         # Without the earlier topic's totals, only a read from offset 0 is sure to skip nothing.
         if isinstance(old, str):
-            return TranslatedPosition(0, False, False, max(offset + _get_or_zero(self.inserted, partition), floor))
+            end = max(offset + _get_or_zero(self.inserted, partition), floor)
+            return self._inexact_position(partition, 0, end)
         earlier_shift = _get_or_zero(old.total_shifts if old else (), partition)
         new_offset = offset + earlier_shift - _get_or_zero(self.total_shifts, partition)
         if new_offset >= floor:
             return TranslatedPosition(new_offset, True, True, new_offset)
         inserted_rows = _get_or_zero(self.inserted, partition) - _get_or_zero(old.inserted if old else (), partition)
-        return TranslatedPosition(new_offset - inserted_rows, False, False, floor)
+        return self._inexact_position(partition, max(0, new_offset - inserted_rows), floor)
+
+    def _inexact_position(self, partition: int, offset: int, end: int) -> TranslatedPosition:
+        """Later corrections may have moved the start above `offset`, which is no loss."""
+        new_offset, _ = self._translate_kept_offset(None, partition, offset)
+        return TranslatedPosition(new_offset, False, False, end)
 
     def _translate_kept_offset(self, topic_id: str | None, partition: int, offset: int) -> tuple[int, bool]:
         """Returns the new offset of a position in a topic whose offsets this one keeps, and whether it is exact.

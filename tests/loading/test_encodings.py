@@ -22,7 +22,8 @@ def refused_line(*arguments, **options):
 @pytest.mark.parametrize("encoding", ["utf-8", *WIDE_ENCODINGS])
 def test_byte_order_mark_decides_even_against_the_flag(tmp_path, name, encoding):
     content = ("\ufeff" + FILES[name]).encode(encoding)
-    assert load(tmp_path / name, content, batch_bytes=1).to_pydict() == VALUES
+    for batch_bytes in (1, 5):
+        assert load(tmp_path / name, content, batch_bytes=batch_bytes).to_pydict() == VALUES
     assert load(tmp_path / name, content, encoding="windows-1252").to_pydict() == VALUES
 
 

@@ -44,7 +44,8 @@ def utf8_chunks(source: InputSource, *, binary: bool = False) -> Iterator[bytes]
     head, chunks = read_ahead(source.chunks(), lambda data: len(data) >= _HEAD_BYTES or b"\n" in data)
     marked_encoding = find_marked_encoding(head)
     encoding = marked_encoding or source.options.encoding
-    is_declared_unicode = encoding is not None and codecs.lookup(encoding).name.startswith("utf")
+    codec = codecs.lookup(encoding or "utf-8")
+    is_declared_unicode = encoding is not None and codec.name.startswith("utf")
     if not is_declared_unicode and _NUL_IN_FIRST_LINE.match(head):
         raise source.error(
             1, f"{NOT_UTF8}. It has NUL bytes: use --encoding utf-16-le or utf-16-be, or --encoding utf-8 to keep them"
@@ -52,16 +53,15 @@ def utf8_chunks(source: InputSource, *, binary: bool = False) -> Iterator[bytes]
     if binary and encoding is None:
         yield from chunks
         return
-    decoder = codecs.getincrementaldecoder(encoding or "utf-8")()
+    decoder = codec.incrementaldecoder()
     lines = _LineCounter(counts_returns=source.file_format == "csv")
     has_started = False
     for chunk in itertools.chain(filter(None, chunks), [b""]):
         try:
-            text = decoder.decode(chunk, final=not chunk)
-            data = (text if has_started else text.removeprefix("\ufeff")).encode()
+            data = _convert_chunk(decoder, chunk, is_utf8=codec.name == "utf-8")
         except UnicodeError as error:
             if isinstance(error, UnicodeDecodeError):
-                valid_text = error.object[: error.start].decode(encoding or "utf-8", "replace")
+                valid_text = error.object[: error.start].decode(codec.name, "replace")
                 lines.add(valid_text.encode(errors="replace"))
             if marked_encoding:
                 problem = (
@@ -72,11 +72,24 @@ def utf8_chunks(source: InputSource, *, binary: bool = False) -> Iterator[bytes]
             else:
                 problem = NOT_UTF8
             raise source.error(lines.current_line, problem) from error
-        has_started = has_started or bool(text)
+        if data and not has_started:
+            has_started = True
+            data = data.removeprefix(codecs.BOM_UTF8)
         if data:
             lines.add(data)
             yield data
     source.is_valid_text = True
+
+
+def _convert_chunk(decoder: codecs.IncrementalDecoder, chunk: bytes, *, is_utf8: bool) -> bytes:
+    """Return the characters that a chunk completes, as UTF-8. An empty chunk ends the input."""
+    pending_bytes, _ = decoder.getstate()
+    text = decoder.decode(chunk, final=not chunk)
+    if not is_utf8:
+        return text.encode()
+    # Reuse the bytes, because encoding the text again would take as long as decoding it.
+    incomplete_character, _ = decoder.getstate()
+    return (pending_bytes + chunk).removesuffix(incomplete_character)
 
 
 class _LineCounter:

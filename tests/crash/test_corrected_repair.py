@@ -15,7 +15,7 @@ def repair(path, pattern="catalog.db*"):
     return recovery.repair(path).notes
 
 
-def test_the_mark_survives_a_repair_without_a_backup(tmp_path):
+def test_the_offsets_survive_a_repair_without_a_backup(tmp_path):
     with jjq.open(tmp_path, maintenance=False) as store:
         create(store)
         store.overwrite_topic("t", rows(0, 1))
@@ -73,7 +73,8 @@ def test_consumers_that_cannot_move_are_reported(tmp_path):
         store.create_subscriber("t", "s").close()
         assert store.maintain().backup
         store.delete_subscriber("s")
-        store.delete_rows("t", "n = 0")
+        store.overwrite_topic("t", rows(1))
+        store.erase_replaced("t")
     assert len([note for note in repair(tmp_path) if note.startswith("subscriber 's'")]) == 1
     with jjq.open(tmp_path, maintenance=False) as store:
         assert store.subscribers() == []

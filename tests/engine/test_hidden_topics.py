@@ -41,9 +41,8 @@ def test_several_topics_are_swapped_together_or_not_at_all(store):
     drafts = [store.draft_topic(name).row for name in ("t", "u")]
     with pytest.raises(ZeroDivisionError):
         swap.swap(store.context, drafts, also=lambda _: 1 / 0)
-    old.push(b"more")
     assert [each.id for each in store.topics()] == [old.id]
-    swap.swap(store.context, drafts, check_unchanged=False)
+    swap.swap(store.context, drafts)
     assert [each.id for each in store.topics()] == [each.id for each in drafts]
 
 
@@ -60,7 +59,7 @@ def test_a_copied_record_keeps_its_large_object(store):
     assert len(store.list_objects()) == 2
     store.erase_replaced("t")
     ids_after(store, 2)
-    with store.open_object(next(new.records(new.plan(0, 0, 1)))) as file:
+    with store.open_object(next(new.records(new.plan(0, 2, 3)))) as file:
         assert file.read() == b"kept"
     assert len(store.list_objects()) == 1
 

@@ -135,7 +135,7 @@ class Mix:
         if settings.get("has_kills"):
             operations.discard("migrate")  # a database may finish a statement after its client has died
             readers.remove("KafkaGroup")  # it could not tell whether an unanswered commit took effect
-        consumers = [name for name in readers if "blocks" in allowed(READERS[name].guarantee, Kind.REPLACE, False)]
+        consumers = [name for name in readers if "blocks" in allowed(READERS[name].guarantee, Kind.REPLACE)]
         others = [name for name in readers if name not in consumers]
         count = draw.choice([0, 0, 2])
         return cls(seed, sorted(operations), draw.sample(consumers, count) + draw.sample(others, 6 - count), **settings)

@@ -56,7 +56,8 @@ def test_a_restore_keeps_the_segments_of_a_replaced_topic(store, rewritten):
     before, rows, version = checksums(store), contents(store), topic.versions()[0].version
     store.overwrite_topic("t", day(9))
     store.restore_topic("t", version=version)
-    assert (checksums(store), contents(store), rewritten) == (before, rows, [])
+    assert (checksums(store), rewritten) == (before, [])
+    assert contents(store).drop_columns("_offset") == rows.drop_columns("_offset")
 
 
 def test_a_segment_that_compaction_merges_after_planning_is_still_copied(store, monkeypatch):

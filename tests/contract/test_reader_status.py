@@ -304,7 +304,7 @@ def test_query_is_outdated_once_its_source_is_replaced_unless_it_skips_correctio
     store.delete_rows("t", "n = 1")
     assert codes(store) == {"plain": ["outdated"], "skipping": []}
     store.revert_topic("t")
-    assert codes(store) == {"plain": [], "skipping": []}
+    assert codes(store) == {"plain": ["outdated"], "skipping": []}
     store.alter_topic("t", key="n")
     assert codes(store) == {"plain": ["outdated"], "skipping": ["outdated"]}
     store.delete_topic("t")

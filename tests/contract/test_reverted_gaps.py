@@ -12,10 +12,9 @@ from tests.support.stores import assert_intact
 
 
 def create_with_gaps(connect, location, lost_numbers, **settings):
-    """Create a marked topic with one file for each of the numbers 0 to 4 in its first partition, and lose some."""
+    """Create a topic with one file for each of the numbers 0 to 4 in its first partition, and lose some."""
     with jjq.open(location, maintenance=False) as store:
         topic = store.create_topic("t", schema={"n": int}, **settings)
-        topic.keep_offsets()
         for number in range(5):
             with store.stage() as stage:
                 stage.write("t", pa.table({"n": [number]}), partition=None if topic.key else 0)
@@ -59,14 +58,15 @@ def test_reverted_table_still_reports_its_lost_keys(connect, location):
             topic.table()
 
 
-def test_revert_of_a_base_with_lost_keys_needs_force(connect, location):
+def test_reverted_base_still_reports_its_lost_keys(connect, location):
     with create_with_gaps(connect, location, [1], key="n") as store:
         store.alter_topic("t", history="1 ms")
         store.maintain()
         store.swap_topic(store.draft_topic("t", mode="overwrite"))
-        with pytest.raises(jjq.CommitConflict):
-            store.revert_topic("t")
-        assert store.revert_topic("t", force=True).table()["n"].to_pylist() == [0, 2, 3, 4]
+        topic = store.revert_topic("t")
+        assert topic.table(on_data_loss="skip")["n"].to_pylist() == [0, 2, 3, 4]
+        with pytest.raises(jjq.DataLoss):
+            topic.table()
 
 
 CORRECTIONS = {

@@ -62,7 +62,8 @@ def test_no_write_is_acknowledged_under_a_former_name(store, reopen, topic, chan
             write()
     kept = store.revert_topic("letters") if change == "replace" else store.topic("kept")
     kept.push(b"e")
-    assert (kept.id, values(store, kept.name)) == (topic.id, [*OLD, b"e"])
+    assert values(store, kept.name) == [*OLD, b"e"]
+    assert (kept.id == topic.id) == (change == "rename")
 
 
 @pytest.mark.parametrize("inline_bytes", [0, 1 << 20])

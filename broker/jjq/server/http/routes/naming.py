@@ -56,7 +56,7 @@ async def swap_topic(request: Request) -> dict[str, Any]:
     "POST",
     "/api/topics/{topic}/revert",
     "topic.revert",
-    "Swap a topic with the one that it replaced, or undo an overwrite that only appended.",
+    "Replace a topic with a copy of the one that it replaced, or undo an overwrite that only appended.",
     parameters=[TOPIC, query("force", "Revert even if the topic has gained records since.", bool)],
     returns=TOPIC_INFO,
 )

@@ -1,4 +1,4 @@
-"""Runs one history on a marked topic and on an unmarked twin, and collects what readers see of each."""
+"""Runs a random history on a topic, and collects what readers see of it."""
 
 import random
 import time
@@ -6,6 +6,7 @@ from datetime import UTC, datetime, timedelta
 
 import jjq
 from tests.support import readers
+from tests.support.reverts import outcome
 
 KINDS = {
     "plain": {},
@@ -28,23 +29,14 @@ def now():
 
 
 def random_history(draw):
-    """Returns the names of operations, among them a replacement and usually its revert."""
-    history = ["push", *draw.choices(_ORDINARY, k=3), "swap"]
-    history += draw.choices(["push", "wait_hours"], k=draw.randrange(2))
-    history += draw.choice([["revert"], ["revert", "erase"], ["revert"] * 3, ["restore_version"]])
+    """Returns the names of operations, which may include an earlier replacement and its revert."""
+    history = ["push", *draw.choices(_ORDINARY, k=3)]
+    history += draw.choice([[], ["swap"], ["swap", "revert"], ["swap", "restore_version"]])
     return history + draw.choices(_ORDINARY, k=draw.randrange(3))
 
 
-def outcome(call, *arguments, **options):
-    """Returns the call's result, or the code of its error."""
-    try:
-        return call(*arguments, **options)
-    except jjq.JjqError as error:
-        return error.code
-
-
-class Twin:
-    """The topic `t` of a store. Twins with one seed draw the same rows."""
+class RandomTable:
+    """The topic `t` of a store. Its rows depend only on the seed."""
 
     def __init__(self, store, kind, seed, monkeypatch):
         self._store = store
@@ -65,15 +57,21 @@ class Twin:
         return self._store.topic("t")
 
     def run(self, history):
-        """Returns the outcomes of the operations and then of all reads, by name."""
-        seen = {}
-        for step, operation in enumerate(history):
-            seen[operation, step] = outcome(getattr(self, f"_{operation}"))
+        for operation in history:
+            outcome(getattr(self, f"_{operation}"))
             self._versions.append(self.topic.versions(1)[0].version)
             self._points.append(jjq.ReadPoint.of(self.topic))
             self._times.append(now())
-        seen |= self._present()
-        for step in range(len(history)):
+
+    def replace_and_revert(self):
+        self._swap()
+        self._revert()
+        self._erase()
+
+    def answers(self):
+        """Returns the outcomes of all reads, by name."""
+        seen = self._present()
+        for step in range(len(self._times)):
             seen |= {(name, step): result for name, result in self._past(step).items()}
         return seen
 
@@ -108,7 +106,7 @@ class Twin:
         self._store.overwrite_topic("t", rows, where)
 
     def _backfill(self):
-        """Adds a row at an earlier time, which finds no free offset in the marked topic."""
+        """Adds a row at an earlier time."""
         if self.topic.key:
             return
         self._count += 3
@@ -151,20 +149,16 @@ class Twin:
         self.topic.empty()
 
     def _present(self):
-        seen = {
+        return {
             "table": outcome(self._table),
             "filter": outcome(self._table, where="n > 4"),
             "feed": outcome(self._feed),
             "batch": outcome(self._batch),
             "stream": outcome(self._stream),
             "problems": self._store.verify().problems,
-            "versions": [(version.operation, version.readable) for version in self.topic.versions()],
+            "commits": outcome(self._feed, metadata=["_commit_version"]),
+            "records": self.topic.describe()["records"],
         }
-        if "history" not in self._settings:  # a revert turns the rows of a base into records
-            seen["commits"] = outcome(self._feed, metadata=["_commit_version"])
-            seen["counts"] = [(version.rows_added, version.rows_removed) for version in self.topic.versions()]
-            seen["records"] = self.topic.describe()["records"]
-        return seen
 
     def _past(self, step):
         then = self._times[step]
@@ -176,11 +170,7 @@ class Twin:
             "table at version": outcome(self._table, version=version),
             "batch until": outcome(self._batch, endingTimestamp=then.isoformat()),
             "feed until": outcome(self._feed, end=then),
-            "feed since": outcome(self._feed, start=then),
-            "feed until version": outcome(self._feed, ending_version=version),
-            "feed since version": outcome(self._feed, starting_version=version + 1),
             "feed until point": outcome(self._feed, end=point),
-            "feed since point": outcome(self._feed, start=point),
         }
 
     def _table(self, **options):

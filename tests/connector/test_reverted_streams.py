@@ -1,0 +1,58 @@
+"""A stream stops at a revert, and goes on if the user follows the error's advice."""
+
+import pytest
+
+import jjq
+from tests.support import readers
+from tests.support.skipping_streams import drain, push, skipping, topic
+
+__all__ = ["topic"]
+
+
+def plain(store, **options):
+    return readers.stream(store, startingOffsets="earliest", **options)
+
+
+MISTAKES = {
+    "overwrite": lambda store: store.overwrite_topic("t", [{"id": 9}]),
+    "delete": lambda store: store.delete_rows("t", "id = 2"),
+    "load": lambda store: store.overwrite_topic("t", [{"id": 9}], "id = 9"),
+}
+
+
+@pytest.mark.parametrize("mistake", MISTAKES)
+def test_stream_without_a_key_continues_with_the_option_and_its_checkpoint(store, topic, mistake):
+    checkpoint, ids = drain(plain(store))
+    assert ids == [1, 2]
+    push(store, 3)
+    MISTAKES[mistake](store)
+    store.revert_topic("t")
+    push(store, 4)
+    with pytest.raises(jjq.DataLoss, match="skipChangeCommits and the same checkpoint") as stopped:
+        drain(plain(store), checkpoint)
+    assert "startingOffsets" not in stopped.value.message
+    checkpoint, ids = drain(skipping(store), checkpoint)
+    assert ids == ([3, 4, 9] if mistake == "load" else [3, 4])  # a stream gets the appends that a revert has undone
+    push(store, 5)
+    assert drain(skipping(store), checkpoint)[1] == [5]
+
+
+def test_stream_that_has_caught_up_needs_no_replaced_topic(store, topic):
+    checkpoint, _ = drain(plain(store))
+    MISTAKES["overwrite"](store)
+    store.revert_topic("t")
+    store.erase_replaced("t")
+    push(store, 3)
+    assert drain(skipping(store), checkpoint)[1] == [3]
+
+
+@pytest.mark.parametrize("options", [{"latestByKey": False}, {"readChangeFeed": True}], ids=["records", "feed"])
+def test_keyed_stream_needs_a_new_checkpoint_and_target(store, options):
+    store.create_topic("t", schema={"id": int}, key="id").push_many([{"id": 1}, {"id": 2}])
+    checkpoint, _ = drain(plain(store, **options))
+    store.swap_topic(store.draft_topic("t", mode="overwrite"))
+    store.revert_topic("t").push({"id": 3})
+    with pytest.raises(jjq.DataLoss, match="new checkpoint and target") as stopped:
+        drain(plain(store, **options), checkpoint)
+    assert "skipChangeCommits" not in stopped.value.message
+    assert drain(plain(store, **options))[1] == [1, 2, 3]

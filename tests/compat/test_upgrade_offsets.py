@@ -25,7 +25,7 @@ def create(name, **settings):
 def dated(days):
     return [{"n": n, "_timestamp": datetime(2020, 1, day, tzinfo=UTC)} for n, day in days.items()]
 
-with jjq.open(sys.argv[1], maintenance=False) as store:
+with jjq.open(sys.argv[1], data=sys.argv[2] or None, maintenance=False) as store:
     saved = {"first_id": create("t").id}
     store.delete_rows("t", "n = 1")
     create("days")
@@ -47,8 +47,12 @@ with jjq.open(sys.argv[1], maintenance=False) as store:
 
 @pytest.fixture(params=["directory", pytest.param("shared", marks=pytest.mark.slow)])
 def released(request, tmp_path):
-    location = tmp_path / "store" if request.param == "directory" else request.getfixturevalue("shared").url
-    saved = json.loads(V0_17.python("-c", WRITE, location))
+    location = tmp_path / "store"
+    data_url = ""
+    if request.param == "shared":
+        location = request.getfixturevalue("database").url
+        data_url = request.getfixturevalue("bucket").url
+    saved = json.loads(V0_17.python("-c", WRITE, location, data_url))
     with jjq.open(location, maintenance=False) as store:
         yield store, saved
     assert_intact(location)

@@ -55,8 +55,9 @@ def copy_remaining(
     """
     topic = records.topic
     quiet_records = records._replace(progress=no_progress)  # without tasks, so that a filter can skip segments
+    records = records._replace(tasks=records.plan())
     dated_rows = _partition_and_sort(topic, dated_batches)
-    is_in_order = not _has_later_record(quiet_records, where, dated_rows)
+    is_in_order = not _has_later_record(records._replace(progress=no_progress), where, dated_rows)
     if is_compacted(topic):
         keys = pa.chunked_array([batch["_key"] for batch in quiet_records.read_matching(where, ["_key"])], pa.binary())
         labelled_batches = _label_records(quiet_records.read(["_key", *where.stored_names.values()]), where)
@@ -65,7 +66,6 @@ def copy_remaining(
         check_no_stale_values(topic, labelled_batches, keys.drop_null().unique(), new_keys)
         if not is_in_order:
             _check_none_outdated(quiet_records, where, pa.concat_tables(dated_rows.values()))
-    records = records._replace(tasks=records.plan())
     removed_counts = find_matches(store, quiet_records, where, slice_ends(records.plan()), tally)
     rewrite = functools.partial(_read_remaining, where)
     send_tally = functools.partial(tally.send, records)
@@ -104,7 +104,7 @@ def remaining_records(batch: pa.RecordBatch, actions: pa.Array) -> pa.RecordBatc
 
 def _has_later_record(records: RecordScan, where: Filter, dated_rows: Mapping[int, pa.Table]) -> bool:
     """Return whether a record that does not match `where` is later than the first of its partition's `dated_rows`."""
-    for task in records.plan() if dated_rows else ():
+    for task in records.plan():
         if (new_rows := dated_rows.get(task.part.rows.partition)) is None:
             continue
         first_time_us = new_rows["_timestamp"][0].value

@@ -9,6 +9,7 @@ from jjq import migration, recovery
 from jjq.engine.maintenance import scheduler
 from jjq.server.run import Broker
 from jjq.server.settings import ServerSettings
+from tests.compat.earlier_release import with_earlier_format
 from tests.compat.harness import V0_5, since
 from tests.support.cold import values
 from tests.support.shared import wait_until
@@ -52,7 +53,8 @@ def test_released_backup_is_restored_by_backing_it_up(directory):
 def test_restore_of_a_released_backup_does_not_cost_a_newer_backup_its_records(directory, topic):
     with jjq.open(directory / "unused", maintenance=False) as store:
         store.create_topic(topic, exist_ok=True).push(b"new")
-    V0_5.python("-m", "jjq", "backup", directory / "newer", "--store", directory / "unused")
+    with with_earlier_format(directory / "unused"):
+        V0_5.python("-m", "jjq", "backup", directory / "newer", "--store", directory / "unused")
     recovery.restore_backup(directory / "backup", directory / "new")
     with pytest.raises(jjq.DataLoss) as raised:
         recovery.backup(directory / "new", directory / "newer")

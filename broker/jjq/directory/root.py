@@ -214,12 +214,12 @@ def record_cold_store(path: Path, catalog: Catalog) -> None:
 
 
 @contextlib.contextmanager
-def settings_lock(path: Path) -> Iterator[None]:
+def settings_lock(path: Path, *, shared: bool = False) -> Iterator[None]:
     """Serialises changes to `jjq.json` and the cold store's settings, without waiting for maintenance."""
     with files.translate_errors("lock", path):
         fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        files.lock(fd)
+        files.lock(fd, shared=shared)
         yield
     finally:
         files.set_lock(fd, files.UNLOCK)  # a forked child may share the descriptor

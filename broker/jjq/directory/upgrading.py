@@ -12,6 +12,7 @@ orders that exchange and the upgrade, so an upgrade that finds `store.lock` take
 from __future__ import annotations
 
 import contextlib
+import errno
 from collections.abc import Callable
 from pathlib import Path
 
@@ -72,7 +73,7 @@ def take_user_lock(path: Path, read_only: bool) -> tuple[Path, int]:
     if not _has_earlier_format(path):
         with contextlib.suppress(StoreError):  # an upgrade may be about to release the lock
             return lock_path, lock_shared(lock_path, read_only)
-    with root.settings_lock(path):
+    with root.settings_lock(path, shared=True):
         fd = lock_shared(lock_path, read_only)
         if not _has_earlier_format(path):
             return lock_path, fd
@@ -117,6 +118,11 @@ def lock_alone(path: Path, lock_fd: int) -> str | None:
     fd = files.open_lock(topics_path, read_only=True)
     try:
         return None if files.lock(fd, wait=False) else root.describe_users(topics_path)
+    except OSError as error:
+        # A backup's network share may refuse to lock a directory exclusively. Only readers can have it open there.
+        if error.errno != errno.EBADF:
+            raise
+        return None
     finally:
         _release(fd)
 

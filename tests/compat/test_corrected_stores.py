@@ -48,7 +48,7 @@ def test_replaced_topics_stay_hidden_and_can_be_reverted(store):
     assert store.topic("replaced").config.comment == "Orders"
     assert [ids(store.topic(name)) for name in ("replaced", "reverted")] == [[2, 3], [1]]
     assert [ids(store.revert_topic(name)) for name in ("replaced", "reverted")] == [[1], [2, 3]]
-    assert store.topic("replaced").push({"id": 9}).offset == 1
+    assert store.topic("replaced").push({"id": 9}).offset == 3  # the copy follows the old end
 
 
 @pytest.mark.slow

@@ -87,6 +87,7 @@ class _Revert:
         initial_offsets = self._read_offsets(self._current_topic)
         offsets = initial_offsets
         gap = 0
+        precondition = Precondition.NO_NEW_RECORDS  # why the last attempt failed
         for _ in range(_MAX_COPIES):
             try:
                 return self._copy_and_swap(offsets, gap)

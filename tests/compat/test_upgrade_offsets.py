@@ -37,6 +37,9 @@ with jjq.open(sys.argv[1], data=sys.argv[2] or None, maintenance=False) as store
         draft.push_many([{"n": 7}, {"n": 8}])
         saved[name] = draft.name
     store.draft_topic("t", mode="correct").push({"n": -1})  # as a killed correction leaves it
+    create("wide", partitions=2).push({"n": 6}, partition=1)
+    store.topic("wide").keep_offsets()
+    store.swap_topic(store.draft_topic("wide", schema={"n": int})).push({"n": 7})
     store.create_topic("raw").push_many([json.dumps({"n": n}) for n in range(3)])
     store.create_pipe("raw", "piped", name="p")
     store.run_pipes()
@@ -118,6 +121,14 @@ def test_upgrade_steps(released):
 
     # A program that counts rows from end offsets
     assert sum(bounds.end - bounds.start for bounds in topic.offsets()) == topic.count() == 3
+
+    # A program that adds a partition which a replacement has removed
+    with pytest.raises(jjq.InvalidArgument):
+        store.alter_topic("wide", partitions=2)
+    draft = store.draft_topic("wide", mode="overwrite", partitions=2)
+    draft.push_table(store.topic("wide").read().read_all())
+    assert store.swap_topic(draft).offsets()[1].start > 0
+    assert numbers(store, "wide") == [7]
 
     # A program that relies on the order of time, in a read or in a trim
     days = store.overwrite_topic("days", dated({11: 1}), "n = 11")

@@ -294,6 +294,14 @@ def test_columns_are_removed_or_narrowed_only_without_records(adapter, store, us
     assert adapter.scan(adapter.table("users")) == [(1, "Anna", None)]
 
 
+def test_columns_can_be_removed_after_all_rows_were_replaced_by_none(adapter, store):
+    adapter.create("t", ID, NAME)
+    store.topic("t").push({"id": 1, "name": "Ann"})
+    store.delete_rows("t", "true")
+    alter(adapter, "t", ID)
+    assert adapter.table("t")["schema"] == t.StructType([ID]).jsonValue()
+
+
 def test_a_change_of_comments_takes_effect_or_fails(adapter, store):
     noted = t.StructField("id", t.LongType(), metadata={"comment": "a"})
     folded, nested = t.StructField("c", t.StringType("UTF8_LCASE")), t.StructField("s", t.StructType([ID]))

@@ -271,14 +271,20 @@ def test_an_empty_replacement_warns_of_no_lost_column(store, caplog):
     assert [record for record in caplog.records if record.levelname == "WARNING"] == []
 
 
-@pytest.mark.embedded
-def test_adding_a_removed_partition_warns_that_its_offsets_start_again(store, caplog):
-    topic = create(store, partitions=3)
-    topic.push_many(rows(4), partition=2)
+def test_only_a_replacement_brings_back_a_partition_that_has_had_records(store):
+    create(store, partitions=3).push_many(rows(4), partition=2)
     swap(store, partitions=1)
-    for count in (2, 3, 4):
-        store.alter_topic("t", partitions=count)
-    assert [record.args for record in caplog.records if record.levelname == "WARNING"] == [("t", [2])]
+    topic = store.alter_topic("t", partitions=2)
+    with pytest.raises(jjq.InvalidArgument) as raised:
+        store.alter_topic("t", partitions=4, comment="wide")
+    assert raised.value.details["removed_partitions"] == [2]
+    assert (store.topic("t").partitions, store.topic("t").config) == (2, topic.config)
+
+    draft = store.draft_topic("t", mode="overwrite", partitions=4)
+    draft.push_table(topic.read().read_all(), partition=0)
+    assert store.swap_topic(draft).push({"n": 9}, partition=2).offset == 1
+    assert numbers(store) == [7, 8, 9]
+    assert store.alter_topic("t", partitions=5).partitions == 5
 
 
 def test_a_revert_brings_back_settings_but_keeps_a_raised_retention(store):

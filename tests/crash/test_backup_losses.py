@@ -159,7 +159,7 @@ def test_topic_that_a_restore_turned_back_into_a_draft_is_kept(path, copy, place
         store.swap_topic(draft)
     backup(path, copy)
     go_back(path, place / "older")
-    assert refused_range(path, copy) == ("t", 0, 1)
+    assert refused_range(path, copy) == ("t", 1000, 1001)
 
 
 def test_large_object_that_was_lost_with_the_catalog_is_kept(path, copy):

@@ -190,16 +190,11 @@ def undone_recreation(case):
     return False
 
 
-@excuse("A partition that a replacement removes counts as deleted, and as recreated if it is added again", Read)
+@excuse("A partition that a replacement removes counts as deleted", Read)
 def undone_partition(case):
     if case.call.view is not View.RECORDS:
         return False
-    words = allowed(case.call.guarantee, Kind.RECREATE)
-    for undo in case.undoings:
-        is_added_again = case.history.has_run("add_partition", undo.began, case.call.ended)
-        if case.undoes(undo, "add_partition") and permits(words if is_added_again else {"error"}, case.finding):
-            return True
-    return False
+    return permits({"error"}, case.finding) and any(case.undoes(undo, "add_partition") for undo in case.undoings)
 
 
 @excuse("A Kafka group counts as having no group if it commits without an epoch during a recreation", Read)

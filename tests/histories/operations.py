@@ -500,7 +500,11 @@ def add_column(w: Writer) -> None:
 @operation(OWNER, 0.5, (TYPED, RAW), may_race=SHAPES)
 def add_partition(w: Writer) -> None:
     with w.write(Kind.ALTER):
-        w.store.alter_topic(TOPIC, partitions=len(w.store.offsets([TOPIC])[TOPIC].partitions) + 1)
+        try:
+            w.store.alter_topic(TOPIC, partitions=len(w.store.offsets([TOPIC])[TOPIC].partitions) + 1)
+        except jjq.InvalidArgument as error:
+            if "removed_partitions" not in error.details:  # only a replacement can bring such a partition back
+                raise
 
 
 @operation(OWNER, 0.5, may_race=SHAPES)

@@ -41,8 +41,6 @@ class RecordJudge:
         period = earlier_read.began, read.ended
         if self.history.between(*period, OTHER_TABLE):
             return
-        if self.history.between(*period, [Kind.REPLACE]) and self.history.has_run("add_partition", *period):
-            return  # a partition that a replacement removes counts as recreated if it is added again
         earlier_offsets = {}
         end_offsets: dict[int | None, int] = defaultdict(int)
         for record in earlier_read.records:

@@ -153,14 +153,14 @@ def test_a_plain_offset_stays_valid_at_a_correction_after(sites, change):
     )
 
 
-@pytest.mark.parametrize(("then", "word"), [("", "error"), ("add_partition", "wrong")])
-def test_only_plain_positions_can_miss_that_a_restore_removed_their_partition(sites, then, word):
+@pytest.mark.parametrize("then", ["", "add_partition"])
+def test_plain_positions_fail_if_a_restore_removed_their_partition(sites, then):
     site = sites("directory", shape=TYPED, partitions=1)
     names = [name for name in TOGETHER if TYPED in READERS[name].shapes]
     steps = f"{TWO_DAYS} bookmark swap add_partition {TWO_DAYS} read restore {then} {'push_atomically ' * 4} read read"
     found = findings(run_script(site, [READERS[name](0, False) for name in names], steps))
     assert [str(finding) for finding in found if not finding.excuse] == []
-    assert {finding.word for finding in found if finding.call.guarantee == "Plain offsets"} == {word}
+    assert {finding.word for finding in found if finding.call.guarantee == "Plain offsets"} == {"error"}
 
 
 def test_a_slow_load_commits_beside_other_loads_and_maintenance(sites, monkeypatch):

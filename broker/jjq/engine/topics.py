@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import logging
 import shlex
 import uuid
 from collections.abc import Callable, Iterable, Mapping
@@ -52,7 +51,6 @@ from jjq.storage.contracts import OffsetRange, TopicLock
 DEFAULT_MAX_RECORDS = 10_000  # of an ephemeral topic
 _SEGMENTS = 10  # a bounded topic drops entire segments, so it stays within a tenth of its bound
 _DURABLE_SETTINGS = {"sync": "always", "boot_id": "", "max_records": None, "segment_rows": None}
-_log = logging.getLogger("jjq.topic")
 
 
 def find(context: Context, name: str) -> TopicRow:
@@ -256,6 +254,7 @@ def alter(
                 f"sequence_by of topic {topic.name!r} cannot change, because other rows would become current; "
                 f"{_copy_advice(topic)}"
             )
+        _check_partitions_unused(topic.row, count)
         check_keyed_retention(visible_name(topic.name), config, [topic.config])
         if topic.key and changed_columns is not None:
             check_exact_key(schema, topic.key, key_fields(topic.row))
@@ -269,19 +268,27 @@ def alter(
         if "ephemeral" in settings:
             stored_config.pop(FROM_PUBLISH, None)
         lock.save(replace(topic.row, partitions=count, config=stored_config, schema_version=version, schema=schema))
-        if reused_partitions := [
-            p for p, end in enumerate(row.swap.former_ends[:count]) if end and p >= row.partitions
-        ]:
-            _log.warning(
-                "topic %r had the partitions %s before a replacement, and they start again at offset 0; a reader that "
-                "saved offsets in them then must discard those, or it skips records",
-                topic.name,
-                reused_partitions,
-            )
 
     _change_under_lock(context, topic, change)
     with contextlib.suppress(TopicDeleted):
         topic.refresh()
+
+
+def _check_partitions_unused(topic: TopicRow, count: int) -> None:
+    """Raises InvalidArgument if growing to `count` partitions would reuse the offsets of one that a replacement removed.
+
+    Running readers begin an added partition at offset 0, so only another replacement can continue such a partition.
+    """
+    former_ends = topic.swap.former_ends[:count]
+    used_partitions = [partition for partition, end in enumerate(former_ends) if end and partition >= topic.partitions]
+    if used_partitions:
+        raise InvalidArgument(
+            f"topic {topic.name!r} cannot get {count} partitions, because a replacement has removed partition "
+            f"{used_partitions[0]}, whose offsets would start again at 0; replace the topic instead: push its rows to "
+            f"draft_topic({topic.name!r}, mode='overwrite', partitions={count}), and call swap_topic",
+            topic=topic.name,
+            removed_partitions=used_partitions,
+        )
 
 
 def channel_ids(context: Context, topic_id: str) -> list[int]:

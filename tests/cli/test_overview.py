@@ -37,9 +37,11 @@ def channel(name: str, acked: int, depth: int) -> dict[str, Any]:
 
 def stats(at_s: float, **parts: Any) -> dict[str, Any]:
     hot = {"budget_bytes": 1, "bytes": 0, "hits": 0, "misses": 0, "prefetches": 0, "dropped": 0, "segments": []}
+    hot |= {"lookup_hits": 0, "lookup_misses": 0}
     return {
         "at": int(at_s * S), "store": {"path": "/s", "id": "i", "disk_free_bytes": 1 << 30}, "topics": [],
-        "subscribers": [], "channels": [], "subscriptions": [], "hot": hot, "maintenance": None, "damaged": [], **parts,
+        "subscribers": [], "channels": [], "subscriptions": [], "hot": hot, "maintenance": None, "damaged": [],
+        "groups": [], "hidden": [], "retired": [], "transactions": [], "pipes": [], "jobs": [], **parts,
     }  # fmt: skip
 
 
@@ -119,7 +121,7 @@ def test_the_hot_store_lists_segments_and_their_readers() -> None:
     hot = {
         "budget_bytes": 1 << 20, "bytes": 2048, "hits": 5, "misses": 1, "prefetches": 2, "dropped": 0, "segments": [held],
     }  # fmt: skip
-    found = "\n".join(lines(stats(1, hot=hot)))
+    found = "\n".join(lines(stats(1, hot=hot | {"lookup_hits": 0, "lookup_misses": 0})))
     assert "hot store: 2.0 KiB of 1.0 MiB, 5 hits, 1 miss, 2 prefetched" in found
     assert "abababab  t      sealed    70  2.0 KiB  billing, audit" in found
 

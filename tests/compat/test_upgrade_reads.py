@@ -39,7 +39,8 @@ def test_upgrade_steps_for_reads(tmp_path):
     with jjq.open(path, maintenance=False) as store:
         users = store.topic("users")
         assert ids_of(users) == [1, 3]
-        assert ids_of(users.read()) == [3, 2]
+        assert ids_of(users.read()) == [1, 2, 3, 2]
+        assert ids_of(users.read(users.resolve("earliest"))) == [3, 2]
         store.topic("copy").push_table(users.to_pandas(latest_by_key=False))
         assert ids_of(store.topic("copy")) == [1, 3]
 

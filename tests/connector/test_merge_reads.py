@@ -3,6 +3,7 @@
 import random
 from datetime import UTC, date, datetime
 from decimal import Decimal
+from types import SimpleNamespace
 
 import pyarrow as pa
 import pytest
@@ -97,7 +98,12 @@ def test_only_repeated_merges_build_a_copy(store):
 
 @pytest.mark.embedded
 @pytest.mark.parametrize(
-    ("limit", "value"), [("MAX_LOOKUP_KEYS", 9), ("MAX_LOOKUP_BYTES", 79), ("copy_budget_bytes", lambda: 100)]
+    ("limit", "value"),
+    [
+        ("MAX_LOOKUP_KEYS", 9),
+        ("MAX_LOOKUP_BYTES", 79),
+        ("DISK", SimpleNamespace(capacity=lambda: SimpleNamespace(bytes=100))),
+    ],
 )
 def test_beyond_a_limit_the_driver_reads_no_rows(store, monkeypatch, limit, value):
     numbers(store, 100)

@@ -1,6 +1,6 @@
 """The README's path, left running: Kafka's producers send orders, a pipe keeps their table, and a service looks rows up.
 
-`python -m tests.bench.kafka.steady` runs it on the current code and then on release 0.12.0. It prints a line of JSON for each
+`python -m tests.bench.kafka.steady` runs it on the current code and then on release 0.17.0. It prints a line of JSON for each
 window, checks the table against what was sent, and ends with the ratios. It needs Linux.
 """
 
@@ -13,8 +13,10 @@ import functools
 import json
 import multiprocessing
 import os
+import pickle
 import random
 import statistics
+import subprocess
 import sys
 import time
 from collections.abc import Iterator
@@ -31,14 +33,22 @@ import jjq
 from tests.bench.orders import event
 from tests.bench.run import Run, percentile
 from tests.bench.table import Row, plain
-from tests.compat.harness import ROOT, V0_12
+from tests.compat.harness import ROOT, V0_17
 from tests.support import services
 from tests.support.brokers import serving
 from tests.support.cluster import wait_until
 from tests.support.host_processes import descendants
 
 CURRENT = "current"
-RELEASE = "release 0.12.0"
+RELEASE = "release 0.17.0"
+_RELEASE_SIDE = """
+import pathlib, pickle, sys
+from tests.bench.kafka import steady
+
+run, workload = pickle.loads(pathlib.Path(sys.argv[1]).read_bytes())
+figures = steady.measure(run, steady.Workload(**workload), steady.RELEASE)
+pathlib.Path(sys.argv[2]).write_bytes(pickle.dumps(figures))
+"""
 PRODUCERS = 4
 BURST = 50  # events between two looks at the clock
 SAMPLE_S = 0.25
@@ -97,7 +107,7 @@ class Window:
     processes: int
     stored_bytes: int
     database_bytes: int
-    obsolete_bytes: int  # as jjq reports them; release 0.12.0 does not
+    obsolete_bytes: int  # as jjq reports them
     files: int
 
 
@@ -273,8 +283,6 @@ def measure(run: Run, workload: Workload, side: str) -> dict[tuple[str, str], fl
         variables = {}
         if workload.caches:
             variables = {"JJQ_HOT_BYTES": workload.caches, "JJQ_CACHE_BYTES": workload.caches}
-        if side == RELEASE:
-            variables["PYTHONPATH"] = V0_12.export(directory / "release")["PYTHONPATH"]
         store = stack.enter_context(new_store(workload, directory / "store"))
         served = stack.enter_context(
             serving(directory / "store", "--kafka-port", "0", *store.options, fresh=True, **variables)
@@ -310,12 +318,23 @@ def measure(run: Run, workload: Workload, side: str) -> dict[tuple[str, str], fl
     }
 
 
+def measure_release(run: Run, workload: Workload) -> dict[tuple[str, str], float]:
+    """Run the release's side in a process of that release, because its broker refuses this checkout's client."""
+    with run.place() as directory:
+        request = directory / "request.pickle"
+        reply = directory / "reply.pickle"
+        request.write_bytes(pickle.dumps((Run(run.directory, quick=run.quick), asdict(workload))))
+        environment = os.environ | {"PYTHONPATH": V0_17.export(directory / "release")["PYTHONPATH"]}
+        subprocess.run([sys.executable, "-c", _RELEASE_SIDE, request, reply], env=environment, cwd=ROOT, check=True)
+        return pickle.loads(reply.read_bytes())
+
+
 def compare(workload: Workload, run: Run) -> list[Row]:
     workload = replace(workload, minutes=workload.minutes * run.scale)
     if run.quick:
         workload = replace(workload, minutes=0.05, rate=500)
     ours = measure(run, workload, CURRENT)
-    theirs = measure(run, workload, RELEASE)
+    theirs = measure_release(run, workload)
     load = f"{workload.rate:,}/s for {workload.minutes:g} min"
     return [Row(f"{what}, {load}", RELEASE, unit, [ours[what, unit]], [theirs[what, unit]]) for what, unit in ours]
 

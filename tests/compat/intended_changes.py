@@ -47,10 +47,10 @@ staged_keys optimizes failed_starts
 _COUNT_FROM_START = "no longer starts at offset 0"
 _HIGHER_OFFSETS = (  # the recording, the call, the partition's fields with their released values, and their increase
     ("cli", "topic revert decoded --force --json", {"start": 0, "end": 2}, 5),
-    ("cli", "push versioned --writer shown --batch 3 --json <<< third\n", {"first": 1, "last": 1}, 2),
+    ("cli", r"push versioned --writer shown --batch 3 --json <<< third\n", {"first": 1, "last": 1}, 2),
     ("cli", "subscriber create versioned listed --json", {"position": 0, "start": 0, "end": 2}, 2),
     ("cli", "topic alter parts --key id --history 30d --json", {"start": 0, "end": 2}, 2),
-    ("cli", 'push parts --json <<< {"id": 1, "units": 6}\n', {"first": 2, "last": 2}, 2),
+    ("cli", r'push parts --json <<< {"id": 1, "units": 6}\n', {"first": 2, "last": 2}, 2),
     ("http", "POST /api/topics/prices/revert?force=true", {"start": 0, "end": 0}, 1),
     ("http", 'POST /api/topics/prices/rename json {"name": "sales.prices"}', {"start": 0, "end": 0}, 1),
 )

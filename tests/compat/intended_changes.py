@@ -45,16 +45,21 @@ stages_objects lookups writer_positions job_failures revives_chosen table_querie
 staged_keys optimizes failed_starts
 """
 _COUNT_FROM_START = "no longer starts at offset 0"
-_HIGHER_OFFSETS = (  # the recording, the call, the partition's fields with their released values, and their increase
-    ("cli", "topic revert decoded --force --json", {"start": 0, "end": 2}, 5),
-    ("cli", r"push versioned --writer shown --batch 3 --json <<< third\n", {"first": 1, "last": 1}, 2),
-    ("cli", "subscriber create versioned listed --json", {"position": 0, "start": 0, "end": 2}, 2),
-    ("cli", "topic alter parts --key id --history 30d --json", {"start": 0, "end": 2}, 2),
-    ("cli", r'push parts --json <<< {"id": 1, "units": 6}\n', {"first": 2, "last": 2}, 2),
-    ("http", "POST /api/topics/prices/revert?force=true", {"start": 0, "end": 0}, 1),
-    ("http", 'POST /api/topics/prices/rename json {"name": "sales.prices"}', {"start": 0, "end": 0}, 1),
+_CLI_PARTITION = ("stdout", 0, "partitions", 0)
+_PUSHED_PARTITION = ("stdout", 0, "partitions", "0")
+_HTTP_PARTITION = ("body", "partitions", 0)
+_VERSIONED_PUSH = r"push versioned --writer shown --batch 3 --json <<< third\n"
+_RENAME = 'POST /api/topics/prices/rename json {"name": "sales.prices"}'
+_HIGHER_OFFSETS = (  # the recording, the call, the path to the offsets, their released values, and their increase
+    ("cli", "topic revert decoded --force --json", _CLI_PARTITION, {"start": 0, "end": 2}, 5),
+    ("cli", _VERSIONED_PUSH, _PUSHED_PARTITION, {"first": 1, "last": 1}, 2),
+    ("cli", "subscriber create versioned listed --json", _CLI_PARTITION, {"position": 0, "start": 0, "end": 2}, 2),
+    ("cli", "topic alter parts --key id --history 30d --json", _CLI_PARTITION, {"start": 0, "end": 2}, 2),
+    ("cli", r'push parts --json <<< {"id": 1, "units": 6}\n', _PUSHED_PARTITION, {"first": 2, "last": 2}, 2),
+    ("cli", "get parts 1 --json", ("stdout", 0), {"offset": 2}, 2),
+    ("http", "POST /api/topics/prices/revert?force=true", _HTTP_PARTITION, {"start": 0, "end": 0}, 1),
+    ("http", _RENAME, _HTTP_PARTITION, {"start": 0, "end": 0}, 1),
 )
-_RESULT_PATHS: dict[str, tuple[str | int, ...]] = {"cli": ("stdout", 0), "http": ("body",)}
 
 INTENDED_CHANGES = [
     # One number replaces the features in `hello`, and the arguments that asked for newer fields.
@@ -81,11 +86,10 @@ INTENDED_CHANGES = [
     ),
     # A replacement or revert follows the old end.
     *(
-        IntendedChange(_COUNT_FROM_START, name, (call, *_RESULT_PATHS[name], "partitions", 0, key), old, old + increase)
-        for name, call, fields, increase in _HIGHER_OFFSETS
+        IntendedChange(_COUNT_FROM_START, name, (call, *path, key), old, old + increase)
+        for name, call, path, fields, increase in _HIGHER_OFFSETS
         for key, old in fields.items()
     ),
-    IntendedChange(_COUNT_FROM_START, "cli", ("get parts 1 --json", "stdout", 0, "offset"), 2, 4),
     # An export of a keyed topic must choose rows or changes.
     IntendedChange("Add `--changes` for", "cli", (_KEYED_EXPORT, "exit"), 0, 2),
     IntendedChange("Add `--changes` for", "cli", (_KEYED_EXPORT, "stdout"), [_EXPORT_RESULT], []),

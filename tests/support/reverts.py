@@ -80,6 +80,13 @@ class History:
             "lookup": outcome(topic.get, 1) if topic.key else None,
             "feed": outcome(rows, topic.change_feed, metadata=["_commit_version"]),
         }
+        if base_snapshots := self.store.context.catalog.snapshots.base_snapshots(topic.id):
+            # A base's row has its own version only until maintenance drops that, so only the log's versions are compared.
+            answers["feed"] = outcome(rows, topic.change_feed)
+            start_offsets = {snapshot.partition: snapshot.end for snapshot in base_snapshots}
+            answers["feed of the log"] = outcome(
+                rows, topic.change_feed, start=start_offsets, metadata=["_commit_version"]
+            )
         for number, (moment, version, point) in enumerate(self.moments):
             answers["until", number] = outcome(rows, topic.read, end=moment, latest_by_key=by_key)
             answers["since", number] = outcome(rows, topic.read, start=moment)
@@ -106,7 +113,7 @@ def _with_base(store, **settings):
     assert store.context.catalog.snapshots.base_snapshots()
     history.save_moment()
     history.write(0, 5, 10, 11)
-    maintain(store)  # drops the feed's versions from before the base
+    maintain(store)
     return history
 
 

@@ -123,11 +123,7 @@ class Model:
         return topic.partitions, topic.config, [(field, field.metadata) for field in topic.schema or ()]
 
     def stored_rows(self):
-        topic, found = self.store.topic("t"), []
-        if self.kind == "compacted_base":
-            starts = {each.partition: each.start for each in topic.offsets()}
-            found = topic.table(starts, metadata=METADATA).to_pylist()
-        found += topic.read(metadata=METADATA, latest_by_key=self.is_keyed).read_all().to_pylist()
+        found = self.store.topic("t").read(metadata=METADATA, latest_by_key=self.is_keyed).read_all().to_pylist()
         return list(map(self._row, found))
 
     def _row(self, record):

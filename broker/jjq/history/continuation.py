@@ -54,7 +54,7 @@ class TranslatedPosition(NamedTuple):
 class Continuation(NamedTuple):
     """How a topic's offsets relate to those of the topics that it continues. It is stored in the topic's `SwapRecord`.
 
-    The fields from `starts` to `piped_floors`, and the last four, have an entry for each partition.
+    The fields from `starts` to `piped_floors`, and the last five, have an entry for each partition.
     """
 
     since: int  # when the first topic of the series got its name
@@ -76,6 +76,7 @@ class Continuation(NamedTuple):
     last_id: str = ""  # this topic's ID, if `successor_id` gave it
     originals: Sequence[str] = ()  # the IDs of the topics whose records a revert has copied to begin this series
     before_rename: Sequence[str] = ()  # the IDs of the latest topics of earlier series whose offsets this one keeps
+    numbered_from: Sequence[int] = ()  # the offsets at which the first topic of the series began, unless all are 0
     # Only a series with a renumbered topic needs the following.
     shifts: Sequence[int] = ()  # how much lower the offsets from `floors` on are in this topic
     total_shifts: Sequence[int] = ()  # the sum of `shifts` in the series

@@ -36,7 +36,7 @@ from jjq.engine.pipes import target as targets
 from jjq.engine.pipes.comparison import PipeOutput, RebuildComparison
 from jjq.engine.pipes.gaps import LOST
 from jjq.engine.pipes.source import start_positions
-from jjq.engine.pipes.source_position_columns import SOURCE_OFFSET, SOURCE_TOPIC
+from jjq.engine.pipes.source_position_columns import SOURCE_OFFSET, SOURCE_TOPIC, with_current_offsets
 from jjq.engine.pipes.stored_rows import count_updated_rows, has_source_columns, stored_rows
 from jjq.engine.pipes.stored_warnings import add_warnings
 from jjq.engine.redaction_state import REDACTED
@@ -48,7 +48,7 @@ from jjq.errors import CommitConflict, DataLoss, Hint, InvalidArgument, TopicDel
 from jjq.model import TopicRow, is_hidden
 from jjq.pipe_settings import PipeSettings, describe_rebuild
 from jjq.plans.preconditions import may_copy_again
-from jjq.scans.history import numbered_from
+from jjq.scans.history import numbered_from, original_start_offsets
 from jjq.storage.context import Context
 
 _log = logging.getLogger("jjq.pipes")
@@ -148,30 +148,33 @@ def _new_settings(context: Context, pipe: PipeRow, changes: dict[str, Any]) -> P
 
 def _check_source(context: Context, pipe: PipeRow, source: Topic, start_offsets: dict[int, int]) -> None:
     """Raises DataLoss if the source lacks records that it once had. `start_offsets` are its first readable offsets."""
-    initial_offsets = dict(enumerate(numbered_from(source.row)))
-    # A partition that still starts at the first offset that it ever had has lost nothing.
-    start_offsets = {
-        partition: 0 if start == initial_offsets.get(partition) else start for partition, start in start_offsets.items()
+    # A correction moves the start up by the number of records that it removes. The pipe has no rows of those that were
+    # removed before its creation. If an earlier pipe wrote some, the comparison of the two tables finds them.
+    was_corrected = bool(source.row.earlier_ids) and source.row.named_at > pipe.created_at
+    initial_offsets = dict(enumerate((numbered_from if was_corrected else original_start_offsets)(source.row)))
+    lost_counts = {
+        partition: max(0, start - initial_offsets.get(partition, 0)) for partition, start in start_offsets.items()
     }
+    lost_count = sum(lost_counts.values())
     if source.id != pipe.source_id:
         problem = "was deleted and created again, so it lacks the earlier records"
-    elif any(start_offsets.values()) and source.row.earlier_ids:
-        problem = f"has had {sum(start_offsets.values()):,} records removed"
-    elif any(start_offsets.values()):
-        problem = f"no longer has its first {sum(start_offsets.values()):,} records"
+    elif lost_count and was_corrected:
+        problem = f"has had {counted(lost_count, 'record')} removed"
+    elif lost_count:
+        problem = f"no longer has its first {lost_count:,} records"
     elif LOST in pipe.notes or _has_moved_back(context, pipe, source):
         problem = "has lost records in a power cut, failover or repair"
     else:
         return
-    partition = max(start_offsets, key=start_offsets.__getitem__)
+    partition = max(lost_counts, key=lost_counts.__getitem__)
     raise DataLoss(
         f"the source {source.name!r} {problem}, whose rows a rebuild would remove",
         hint=_ACCEPT_LOSS_HINT,
         topic=source.name,
         partition=partition,
-        asked=0,
+        asked=initial_offsets.get(partition, 0),
         earliest=start_offsets[partition],
-        lost=sum(start_offsets.values()),
+        lost=lost_count,
     )
 
 
@@ -265,9 +268,11 @@ def were_skipped(context: Context, hidden_pipe: PipeRow, records: pa.RecordBatch
     if not can_stop or dead_letter_row is None:
         return [False] * len(records)
     identity = [*SOURCE_COLUMNS.names, "value"]
+    source = context.topic_row(hidden_pipe.source_id)
 
     def rows_at_same_offsets(batch: pa.RecordBatch, names: list[str]) -> list[tuple[Any, ...]]:
         """Returns the named values of each row that has the source offset of one of the `records`."""
+        batch = with_current_offsets(batch, source)
         matching_rows = batch.select(names).filter(pc.is_in(batch[SOURCE_OFFSET], records[SOURCE_OFFSET]))
         return [tuple(row.values()) for row in matching_rows.to_pylist()]
 
@@ -418,6 +423,7 @@ def _compare_outputs(
         context,
         old_output,
         new_output,
+        source=source.row,
         progress=old_progress,
         was_replaced=was_replaced,
         retried_end=retried_end,

@@ -31,7 +31,7 @@ from jjq.history.continuation import Continuation, CopiedPartition, first_of_ser
 from jjq.model import SWAP, PartitionOffsets, Slice, StagedFile, TopicOffsets, TopicRow, visible_name
 from jjq.plans.losses import is_compacted
 from jjq.plans.preconditions import Precondition, may_expire
-from jjq.scans.history import emptied_at
+from jjq.scans.history import emptied_at, numbered_from
 from jjq.storage.context import Context
 from jjq.storage.contracts import CommitBatch
 
@@ -293,6 +293,7 @@ class Handover:
             without_rows=without_rows,
             first_id=first_of_series(last_correction, old_topic.id, self.draft.id),
             last_id=self.draft.id,
+            numbered_from=numbered_from(old_topic),
         ).following(last_correction)
 
     def _lowest_intact_offsets(self, old_topic: TopicRow, last_correction: Continuation | None) -> list[int]:

@@ -12,6 +12,7 @@ import pytest
 
 import jjq
 from jjq import migration, recovery
+from jjq.api.jobs import QuerySource
 from jjq.directory import storage
 from jjq.engine.maintenance import scheduler
 from jjq.server.run import Broker
@@ -98,6 +99,17 @@ def test_release_continues_after_reads_and_a_backup(path, tmp_path, turns):
         store.topic("log").push(b"c")
     run_reading_commands(path, tmp_path)
     assert (format_of(path), format_of(tmp_path / "backup")) == (1, 3)
+    assert_release_continues(path)
+
+
+def test_release_continues_after_the_reports_of_a_stream(path):
+    with jjq.open(path, maintenance=False) as store:
+        jobs = store.backend.jobs()
+        jobs.clear_failure("query", None)
+        jobs.record_progress("query", "checkpoint", ["{}"])
+        jobs.record_failure("query", "checkpoint", ["-"], None)
+        jobs.set_failed_start(QuerySource("job", "log", None), "query", "{}")
+    assert format_of(path) == 1
     assert_release_continues(path)
 
 

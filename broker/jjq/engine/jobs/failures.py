@@ -22,6 +22,7 @@ from jjq.errors import JjqError, WriterConflict
 from jjq.history.run_ids import RunId
 from jjq.model import check_name
 from jjq.storage.context import Context
+from jjq.storage.lifecycle import keeping_format
 
 _NO_OFFSETS = "-"  # of a source that has finished no micro-batch
 _MAX_NAME_LENGTH = 1000
@@ -65,7 +66,10 @@ def record_dead_letters(context: Context, request: CommitRequest, resolved_reque
 
 
 class QueryFailures:
-    """Takes the reports of sources; see `Jobs`. `check_target` is as for `record_progress`."""
+    """Takes the reports of sources; see `Jobs`. `check_target` is as for `record_progress`.
+
+    A query that only reads the store reports too, so no report raises the store's format.
+    """
 
     def __init__(self, context: Context, check_target: Callable[[str | None], None] = lambda _: None) -> None:
         self._context = context
@@ -73,6 +77,7 @@ class QueryFailures:
         self._catalog = JobListCatalog(self._driver)
         self._check_target = check_target
 
+    @keeping_format()
     def record(self, query_id: str, checkpoint: str, source_offsets: Sequence[str], resumed_writer: str | None) -> None:
         self._context.check_open(write=True)
         offsets = tuple(check_list(source_offsets, str, "source_offsets must be a list of strings"))
@@ -90,6 +95,7 @@ class QueryFailures:
             offsets = ()
         self._save(commits, QueryFailure(self._context.now_us(), self._was_refused(last_commit), is_certain, offsets))
 
+    @keeping_format()
     def clear(self, query_id: str, resumed_writer: str | None) -> None:
         self._context.check_open(write=True)
         writer = "" if resumed_writer is None else check_name(resumed_writer, "writer")
@@ -97,6 +103,7 @@ class QueryFailures:
         if rows:
             self._save(self._last_commits(name for (name,) in rows), None)
 
+    @keeping_format()
     def set_start(self, source: QuerySource, query_id: str, start_offsets: str | None) -> None:
         """See `Jobs.set_failed_start`. A later failure of the same job replaces the entry."""
         self._context.check_open(write=True)

@@ -14,6 +14,7 @@ from jjq.history.queries import QueryRecord
 from jjq.history.run_ids import RunId
 from jjq.history.writer_names import WriterName
 from jjq.storage.context import Context
+from jjq.storage.lifecycle import keeping_format
 
 
 @dataclass(frozen=True)
@@ -82,6 +83,7 @@ def _with_shared_progress(queries: list[QueryWriter]) -> list[QueryWriter]:
     return updated_queries
 
 
+@keeping_format()  # a query that only reads the store reports too
 def record_progress(
     context: Context,
     query_id: object,

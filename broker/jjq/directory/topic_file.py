@@ -12,7 +12,8 @@ import pyarrow as pa
 from jjq.catalog.base import Catalog
 from jjq.config import MAX_PARTITIONS, from_stored_settings, to_stored_settings
 from jjq.directory import layout
-from jjq.errors import TopicDeleted
+from jjq.directory.root import FORMAT
+from jjq.errors import StoreFormat, TopicDeleted
 from jjq.model import TopicRow, check_name, visible_name
 
 MOVING = "moving"  # an entry beside the settings of a hidden topic, while a transaction may be making it visible
@@ -52,8 +53,22 @@ def for_archive(catalog: Catalog, row: TopicRow, extra_fields: dict[str, Any]) -
 
     It claims no records, because a restore finds the end offsets from the objects.
     """
-    body = _build_body(catalog, row, False) | extra_fields
+    body = _build_body(catalog, row, False) | extra_fields | {"format": FORMAT}
+    # Releases up to 0.17.0 ignore `format`. Without `id`, their restore fails before it writes anything.
+    body["topic_id"] = body.pop("id")
     return layout.to_json(body | {"offsets": {key: [start, start] for key, (start, _) in body["offsets"].items()}})
+
+
+def from_archive(archived_body: dict[str, Any]) -> dict[str, Any]:
+    """Returns the fields of a topic file from its copy in the cold store. Raises StoreFormat for a later format."""
+    body = dict(archived_body)
+    version = body.pop("format", None)
+    if version is None:  # written by a release up to 0.17.0
+        return body
+    if version > FORMAT:
+        raise StoreFormat(f"the cold store has format {version}, but this jjq supports up to {FORMAT}; upgrade jjq")
+    body["id"] = body.pop("topic_id")
+    return body
 
 
 def _without_end_offsets(body: dict[str, Any]) -> dict[str, Any]:

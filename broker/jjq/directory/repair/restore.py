@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from jjq.catalog.meta_keys import Meta
-from jjq.directory import layout, sidecars
+from jjq.directory import layout, sidecars, topic_file
 from jjq.directory import root as directory
 from jjq.directory.archive import safeguards
 from jjq.directory.archive.topic_files import SAVED_TOPICS
@@ -40,12 +40,13 @@ def restore(url: object, root: Path, progress: Progress | None, adopt: bool) -> 
     report = RestoreReport(str(root), adopted=adopt)
     # Everything is fetched first, so that an outage leaves the directory untouched.
     metadata = _fetch_metadata(settings.objects(), progress, report)
+    topic_bodies = [topic_file.from_archive(body) for body in metadata[cold.TOPICS]]
     segments: dict[str, list[Body]] = {}
     for body in _drop_superseded_uploads(
         [body for body in metadata[cold.DATA] if "base" not in body], _fetch_abandoned_keys(settings.objects(), report)
     ):
         segments.setdefault(body["topic"], []).append(body)
-    topics = {body["id"]: body for body in metadata[cold.TOPICS] if is_id(body["id"])}
+    topics = {body["id"]: body for body in topic_bodies if is_id(body["id"])}
     files.make_dirs(root)
     report.needs_tokens = safeguards.require_tokens(root, topics.values())
     for topic_id, body in topics.items():

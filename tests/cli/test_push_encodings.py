@@ -52,6 +52,25 @@ def test_refused_file_creates_no_topic(cli: Cli, suffix: str, flags: tuple[str, 
         assert store.topics() == []
 
 
+@pytest.mark.parametrize("remedy", ["by itself", "convert", "repair"])
+def test_each_remedy_in_the_error_keeps_the_utf8_text(cli: Cli, remedy: str) -> None:
+    cli.run("topic", "create", "t", "--column", "value:string")
+    (cli.directory / "a.csv").write_bytes("value\nMüller\n".encode())
+    refused_file = cli.directory / "b.csv"
+    first_encoding = "utf-8" if remedy == "repair" else "windows-1252"
+    refused_file.write_bytes("value\nJosé\n".encode(first_encoding) + b"Zo\xeb\n")
+    message = cli.error("push", "t", "a.csv", "b.csv")
+    assert remedy in message
+    assert "all files" in message
+    if remedy == "by itself":
+        cli.run("push", "t", "a.csv")
+        cli.run("push", "t", "b.csv", *WESTERN)
+    else:
+        refused_file.write_bytes("value\nJosé\nZoë\n".encode())
+        cli.run("push", "t", "a.csv", "b.csv")
+    assert [row["value"] for row in stored_rows(cli)] == ["Müller", "José", "Zoë"]
+
+
 def test_only_the_binary_columns_of_a_csv_file_take_any_bytes(cli: Cli) -> None:
     cli.run("topic", "create", "t", "--column", "data:binary", "--column", "name:string")
     content = b"data,name\n" + b"\xff,a plain row\n" * 10_000

@@ -12,7 +12,9 @@ from jjq.errors import RecordTooLarge
 from jjq.loading.sources import InputSource
 
 NOT_UTF8 = (
-    "the file is not UTF-8; name its encoding with --encoding, such as --encoding windows-1252 for Western Excel files"
+    "the text is not UTF-8; if the rest of the file is, repair this line. Otherwise convert the file to UTF-8, or load "
+    "it by itself with its encoding, such as --encoding windows-1252 for Western Excel files. --encoding applies to "
+    "all files, and garbles those in UTF-8"
 )
 # UTF-16 can be valid UTF-8, but its first line break has a NUL on one side. Later NULs can be part of a value.
 _NUL_IN_FIRST_LINE = re.compile(rb"[^\0\r\n]*+[\r\n]?\0")
@@ -48,7 +50,9 @@ def utf8_chunks(source: InputSource, *, binary: bool = False) -> Iterator[bytes]
     is_declared_unicode = encoding is not None and codec.name.startswith("utf")
     if not is_declared_unicode and _NUL_IN_FIRST_LINE.match(head):
         raise source.error(
-            1, f"{NOT_UTF8}. It has NUL bytes: use --encoding utf-16-le or utf-16-be, or --encoding utf-8 to keep them"
+            1,
+            "the file has NUL bytes; if it is UTF-16, convert it to UTF-8, or load it by itself with --encoding "
+            "utf-16-le or utf-16-be, because --encoding applies to all files. If it is UTF-8, --encoding utf-8 keeps them",
         )
     if binary and encoding is None:
         yield from chunks
@@ -68,7 +72,9 @@ def utf8_chunks(source: InputSource, *, binary: bool = False) -> Iterator[bytes]
                     f"the file has the byte order mark of {marked_encoding}, but not that encoding; repair the line"
                 )
             elif encoding:
-                problem = f"the file is not {encoding}; check --encoding"
+                problem = (
+                    f"the text is not {encoding}; repair this line, or check --encoding, which applies to all files"
+                )
             else:
                 problem = NOT_UTF8
             raise source.error(lines.current_line, problem) from error

@@ -419,7 +419,8 @@ def shorten_message(message: str) -> str:
 def hide_store_path(value: Any, store: str) -> Any:
     """Removes the store's path from every string in a value."""
     if isinstance(value, str):
-        return value.replace(f"{store}/", "").replace(store, "the store")
+        text = value.replace(f"{store}/", "")
+        return text.replace(f"the store at {store}", "the store").replace(store, "the store")
     if isinstance(value, dict):
         return {key: hide_store_path(member, store) for key, member in value.items()}
     return [hide_store_path(element, store) for element in value] if isinstance(value, (list, tuple)) else value

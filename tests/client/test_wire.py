@@ -128,6 +128,8 @@ def test_errors_hide_the_store_path() -> None:
     packed = wire.pack_error(error, "/srv/jjq")
     assert packed["message"] == "topics/1/0/x.arrows: damaged; the store is"
     assert packed["details"] == {"path": "topics/1/0/x.arrows", "position": 3}
+    packed = wire.pack_error(jjq.StoreFormat("the store at /srv/jjq is old"), "/srv/jjq")
+    assert packed["message"] == "the store is old"
 
 
 def test_encoded_error_fits_in_grpc_trailers() -> None:

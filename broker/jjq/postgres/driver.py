@@ -242,8 +242,8 @@ class PostgresDriver:
                 if error.details.get("errno") != errno.EACCES:
                     raise
                 raise StoreError(
-                    f"the store at {self._location} must be upgraded before this version of jjq can write to it; open "
-                    f"it once as the role that owns the schema {self.schema}, for example with `jjq maintain`",
+                    f"the store at {self._location} must be upgraded before this version of jjq can write to it; run "
+                    f"`jjq upgrade --yes` as the role that owns the schema {self.schema}",
                     **error.details,
                 ) from error
             self._missing_additions.clear()

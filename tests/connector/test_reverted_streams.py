@@ -46,6 +46,37 @@ def test_stream_that_has_caught_up_needs_no_replaced_topic(store, topic):
     assert drain(skipping(store), checkpoint)[1] == [3]
 
 
+@pytest.mark.parametrize("batch_rows", [1, 10])
+@pytest.mark.parametrize("mistake", ["overwrite", "delete"])
+def test_unread_records_come_from_the_copy_if_the_replaced_topics_are_gone(store, topic, mistake, batch_rows):
+    checkpoint, _ = drain(plain(store))
+    for ids in ([3, 4, 5], [6, 7]):
+        push(store, *ids)
+        MISTAKES[mistake](store)
+        store.revert_topic("t")
+    push(store, 8)
+    store.erase_replaced("t")
+    checkpoint, ids = drain(skipping(store, maxOffsetsPerTrigger=batch_rows), checkpoint)
+    assert ids == [3, 4, 5, 6, 7, 8]
+    push(store, 9)
+    assert drain(skipping(store), checkpoint)[1] == [9]
+
+
+@pytest.mark.parametrize("loss", ["trim", "append to the mistake"])
+def test_unread_records_that_the_copy_lacks_are_reported(store, topic, loss):
+    checkpoint, _ = drain(plain(store))
+    push(store, 3, 4)
+    if loss == "trim":
+        store.topic("t").trim("latest")
+    MISTAKES["overwrite"](store)
+    if loss != "trim":
+        push(store, 5)
+    store.revert_topic("t", force=True)
+    store.erase_replaced("t")
+    with pytest.raises(jjq.DataLoss):
+        drain(skipping(store), checkpoint)
+
+
 @pytest.mark.parametrize("options", [{"latestByKey": False}, {"readChangeFeed": True}], ids=["records", "feed"])
 def test_keyed_stream_needs_a_new_checkpoint_and_target(store, options):
     store.create_topic("t", schema={"id": int}, key="id").push_many([{"id": 1}, {"id": 2}])

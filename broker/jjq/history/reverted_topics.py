@@ -39,6 +39,12 @@ class RevertedTopic(NamedTuple):
         later_starts = [start for p, number, start in self.lineage_starts if p == partition and number > lineage]
         return bool(later_starts) and end <= min(later_starts)
 
+    def position_in_copy(self, partition: int, offset: int, lineage: int) -> tuple[int, int] | None:
+        """Converts an offset and its lineage to the copy's, or returns None if the topic no longer had that position."""
+        if offset < self.starts[partition] or not self.has_position(partition, offset, lineage):
+            return None
+        return offset + self.shifts[partition], self.copy_lineages[partition]
+
     def positions_in_copy(
         self, positions: Sequence[tuple[int, int]], removed: int | None
     ) -> list[tuple[int, int]] | None:
@@ -52,9 +58,9 @@ class RevertedTopic(NamedTuple):
         added_partitions = [(0, lineage) for lineage in self.lineages[len(positions) :]]
         copy_positions = []
         for partition, (end, lineage) in enumerate([*positions, *added_partitions]):
-            if end < self.starts[partition] or not self.has_position(partition, end, lineage):
+            if (position := self.position_in_copy(partition, end, lineage)) is None:
                 return None
-            copy_positions.append((end + self.shifts[partition], self.copy_lineages[partition]))
+            copy_positions.append(position)
         return copy_positions
 
     def for_next_copy(self, copy: RevertedTopic) -> RevertedTopic | None:

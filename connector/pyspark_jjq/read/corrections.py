@@ -3,7 +3,7 @@
 The table's versions say where that is. A position also has a version, because a revert by a release up to 0.17.0
 could bring back a topic with its ID and offsets.
 
-If a replaced topic is gone, the stream reads that topic's stretch from a successor.
+If a replaced topic is gone, the stream reads that topic's stretch from a successor or a revert's copy.
 Its position then has the successor's ID and offsets, but still the version of that stretch.
 """
 
@@ -30,6 +30,7 @@ from pyspark_jjq.read.stream_losses import FEED_NEEDS_KEY, START_OVER, StreamLos
 from pyspark_jjq.read.translation import (
     find_retained_topic,
     first_retained_successor,
+    positions_in_copy,
     translate_offsets,
     translate_positions,
 )
@@ -80,12 +81,10 @@ def _is_ahead(versions: Sequence[Version], later_swaps: Sequence[SwapVersions], 
     """
     start_version = next((version for version in versions if version.version == start.version), None)
     entry_version = next((new for _, new in later_swaps if new.topic_id == start.id), None)
-    return (
-        start_version is not None
-        and start_version.topic_id != start.id
-        and entry_version is not None
-        and entry_version.operation != "revert"
-    )
+    if start_version is None or start_version.topic_id == start.id or entry_version is None:
+        return False
+    # A revert by a release up to 0.17.0 brought back an ID that the table had had before.
+    return not any(version.topic_id == start.id and version.version < entry_version.version for version in versions)
 
 
 def find_stretches(versions: Sequence[Version], start: TopicPositions, goal_id: str) -> list[Stretch] | None:
@@ -347,6 +346,13 @@ class SkippedCorrections:
                 continue
             source_index, topic = source
             self._check_columns(topic.schema, goal_topic)
+            if not topic.row.keeps_offsets_of(ids[i]):  # it is a revert's copy
+                copy_start = positions_in_copy(stretch_start, topic)
+                copy_end = positions_in_copy(end, topic)
+                if copy_start is None or copy_end is None:
+                    self._policy.report_erased(name, end.id)
+                    continue
+                stretch_start, end = copy_start, copy_end
             next_start, is_exact = self._translate_start(stretch_start, topic)
             stretch_end, is_end_exact = translate_positions(end, topic)
             reads_stretch_alone = source_index == i or (
@@ -381,7 +387,8 @@ class SkippedCorrections:
         """
         for i in (first_index, *range(len(ids) - 1, first_index, -1)):
             with contextlib.suppress(TopicDeleted):
-                if (topic := table.pinned(ids[i])).row.keeps_offsets_of(ids[stretch_index]):
+                topic = table.pinned(ids[i])
+                if topic.row.keeps_offsets_of(ids[stretch_index]) or topic.row.swap.reverted_topic(ids[stretch_index]):
                     return i, topic
         return None
 

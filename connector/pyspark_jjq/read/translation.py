@@ -8,7 +8,7 @@ from dataclasses import replace
 from jjq import Topic, TopicDeleted
 from jjq.access.offset_translation import check_end_offsets, check_range, resume_at, translate
 from pyspark_jjq.options.boundaries import Boundary, Edge, OffsetsByTopic
-from pyspark_jjq.read.offsets import StreamOffsets, TopicPositions
+from pyspark_jjq.read.offsets import StreamOffsets, StreamPosition, TopicPositions
 from pyspark_jjq.stores import TopicView, pinned_topic
 
 
@@ -42,6 +42,22 @@ def translate_positions(positions: TopicPositions, topic: Topic) -> tuple[TopicP
     moves = {p: translate(topic.row, positions.id, p, position.offset) for p, position in positions.partitions.items()}
     partitions = {p: replace(positions.partitions[p], offset=move.offset) for p, move in moves.items()}
     return replace(positions, id=topic.id, partitions=partitions), all(move.is_exact for move in moves.values())
+
+
+def positions_in_copy(positions: TopicPositions, topic: Topic) -> TopicPositions | None:
+    """Return positions in `topic`, if they are its own or it is a revert's copy that has the records after them."""
+    if positions.id == topic.id:
+        return positions
+    original = topic.row.swap.reverted_topic(positions.id)
+    if original is None:
+        return None
+    partitions = {}
+    for p, position in positions.partitions.items():
+        moved_position = original.position_in_copy(p, position.offset, position.lineage)
+        if moved_position is None:
+            return None
+        partitions[p] = StreamPosition(*moved_position)
+    return replace(positions, id=topic.id, partitions=partitions)
 
 
 def translate_end_positions(positions: TopicPositions, topic: Topic) -> TopicPositions:

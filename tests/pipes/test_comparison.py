@@ -119,7 +119,8 @@ def test_large_table_is_compared_in_parts(store, monkeypatch, key):
     store.create_pipe("orders", "table", key=key, schema=AT, epoch_unit="s")
     store.run_pipes()
     rows = store.rebuild_pipe("table", partitions=3).rebuilt["after"]["rows"]
-    assert (rows, len(list(comparison._read_in_chunks(store.topic("table")))) > 2) == (2000 if key else 3000, True)
+    chunks = list(comparison._read_in_chunks(store.topic("orders").row, store.topic("table")))
+    assert (rows, len(chunks) > 2) == (2000 if key else 3000, True)
     store.alter_pipe("table", epoch_unit="ms")
     with pytest.raises(jjq.InvalidArgument, match=f"{rows:,} values"):
         store.rebuild_pipe("table")

@@ -33,6 +33,7 @@ from jjq.debezium.events import (
 )
 from jjq.debezium.notes import Notes
 from jjq.errors import SchemaMismatch
+from jjq.scans.history import has_had_records
 
 TABLE_HEADER = "cdc.table"
 EVENT_HEADER = "cdc.event"
@@ -225,7 +226,7 @@ class History:
         wanted_keys = {key_of(row, names) for row in key_rows}
         candidates = pa.array([row[names[0]] for row in key_rows])
         # If old history has been removed, start from the rows as they were at the first retained offsets.
-        has_base_snapshot = has_bases(topic.row.config) and any(start_offsets.values())
+        has_base_snapshot = has_bases(topic.row.config) and has_had_records(topic.row, start_offsets.values())
         base_batches = (
             topic.read(end=start_offsets, metadata=["_headers"], latest_by_key=True) if has_base_snapshot else ()
         )

@@ -48,9 +48,9 @@ def has_had_records(row: TopicRow, end_offsets: Iterable[int]) -> bool:
 
 
 def numbered_from(row: TopicRow) -> Sequence[int]:
-    """Returns the first offsets of a topic that replaced all rows of another. Others give none."""
+    """Returns the offsets at which a topic began before any correction. The result may be empty if all are 0."""
     continuation = row.swap.continuation
-    return original_start_offsets(row) if continuation and not continuation.first_removed else ()
+    return continuation.numbered_from if continuation and continuation.first_removed else original_start_offsets(row)
 
 
 def visible_from(row: TopicRow) -> int:

@@ -26,10 +26,16 @@ from jjq.config import EMPTIED
 from jjq.decoding.names import RESCUED, SOURCE_COLUMNS, column_name
 from jjq.decoding.rescue import has_inexact_time
 from jjq.decoding.values import as_number, json_text, parse_time
-from jjq.engine.pipes.source_position_columns import SOURCE_OFFSET, SOURCE_PARTITION, SOURCE_POSITION
+from jjq.engine.pipes.source_position_columns import (
+    SOURCE_OFFSET,
+    SOURCE_PARTITION,
+    SOURCE_POSITION,
+    with_current_offsets,
+)
 from jjq.engine.pipes.stored_rows import has_source_columns, stored_rows
 from jjq.engine.pipes.target import declared_columns, with_source_columns
 from jjq.format.spill import Spill, group_by_hash
+from jjq.model import TopicRow
 from jjq.pipe_settings import PipeSettings
 from jjq.scans.history import numbered_from
 from jjq.storage.context import Context
@@ -101,6 +107,7 @@ class RebuildComparison:
     context: Context
     old: PipeOutput
     new: PipeOutput
+    source: TopicRow
     progress: Mapping[int, PipeProgress]
     was_replaced: bool
     retried_end: int
@@ -132,7 +139,7 @@ class RebuildComparison:
         missing_rows = []
         revived_count = 0
         duplicate_count = 0  # old rows that share a source position, and so become one
-        for old_rows, new_rows in _read_in_chunks(old_table, new_table):
+        for old_rows, new_rows in _read_in_chunks(self.source, old_table, new_table):
             old_positions = _pack_source_positions(old_rows)
             new_positions = _pack_source_positions(new_rows)
             matches = pc.index_in(old_positions, new_positions)
@@ -243,8 +250,9 @@ class RebuildComparison:
         """Returns the `_identities` of a topic's dead letters from the offset `start` on."""
         metadata = ["_partition", "_timestamp", "_headers"]
         batches = () if topic is None else stored_rows(self.context, topic, ["value"], metadata)
+        selected_batches = (batch.filter(pc.greater_equal(batch["_offset"], start)) for batch in batches)
         return _identities(
-            with_source_columns(batch.filter(pc.greater_equal(batch["_offset"], start)), "") for batch in batches
+            with_current_offsets(with_source_columns(batch, ""), self.source) for batch in selected_batches
         )
 
     def _count_lost_dead_letters(self, dead_letters: pa.Table) -> int:
@@ -305,7 +313,7 @@ def _identities(batches: Iterable[pa.RecordBatch]) -> pa.Table:
     return pa.Table.from_batches(identities, schema)
 
 
-def _read_in_chunks(*topics: Topic) -> Iterator[list[pa.Table]]:
+def _read_in_chunks(source: TopicRow, *topics: Topic) -> Iterator[list[pa.Table]]:
     """Reads each table once, and yields chunks that fit in memory. Rows with one source position share a chunk."""
     spills = []
     schemas = []
@@ -314,7 +322,7 @@ def _read_in_chunks(*topics: Topic) -> Iterator[list[pa.Table]]:
         with _read_current_rows(topic, metadata=["_key"]) as batches:
             schemas.append(batches.schema)
             for batch in batches:
-                spills[-1].add(batch)
+                spills[-1].add(with_current_offsets(batch, source))
     for chunk in Spill.read_groups(*spills):
         yield list(map(pa.Table.from_batches, chunk, schemas))
 

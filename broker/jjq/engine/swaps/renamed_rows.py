@@ -14,6 +14,7 @@ from jjq.config import TopicConfig
 from jjq.engine.swaps import (
     backdated,
     inherited_retention,
+    pipe_positions,
     reverted_copies,
     succession,
 )
@@ -150,6 +151,13 @@ def take_name(
         new_topic, new_offsets = succession.begin(tx, new_topic, new_offsets, was_draft=was_draft, issued_s=issued_s)
     if reverted_topic is not None:
         new_topic = reverted_copies.take_over(tx, reverted_topic, new_topic, new_offsets)
+        if old_topic is not None:
+            pipe_positions.after_reverted_correction(tx, old_topic, reverted_topic, new_topic, new_offsets)
+    elif old_topic is not None and labelled_change is not None and handover is None:
+        if labelled_change.operation == "revert":
+            pipe_positions.after_reverted_load(tx, old_topic, new_topic, new_offsets)
+        elif labelled_change.operation == "restore":
+            pipe_positions.after_restore(tx, old_topic, new_topic, new_offsets)
     new_state = versions.VersionState.of(new_topic, new_offsets)
     if label is None:
         new_topic = renames.record_rename(

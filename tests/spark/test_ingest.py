@@ -5,6 +5,7 @@ import gzip
 import os
 import subprocess
 import sys
+import zlib
 
 import pyarrow as pa
 import pytest
@@ -58,6 +59,34 @@ def test_file_that_is_not_utf8_stores_nothing_until_its_encoding_is_named(run, s
     assert store.topics() == []
     assert run({}, "--schema", "s STRING", "--encoding", "windows-1252") == 0
     assert rows(store) == [("café",), *[("x" * 99,)] * 50_000, ("über",)]
+
+
+def test_sparks_reader_stores_nothing_until_a_file_is_converted_to_utf8(run, store, capfd):
+    flags = ["--reader", "spark", "--schema", "`a.b` STRING, _metadata INT"]
+    text = "a.b,_metadata\nplain,1\ncafé,2\n"
+    files = {"1.csv": "a.b,_metadata\n\ufffd,3\n,4\n".encode(), "2 +.csv": text.encode("windows-1252")}
+    assert run(files, *flags) == jobs.FAILED
+    assert "2 +.csv, line 3" in capfd.readouterr().err
+    assert store.topics() == []
+    assert run({"2 +.csv": text.encode()}, *flags) == 0
+    stored_rows = store.topic("t").read().read_all().sort_by("_metadata")
+    assert stored_rows["a.b"].to_pylist() == ["plain", "café", "\ufffd", None]
+
+
+def test_sparks_reader_does_not_infer_names_that_are_not_utf8(run, store, capfd):
+    assert run({"1.csv": "Größe\n1\n".encode("windows-1252")}, "--reader", "spark") == jobs.FAILED
+    assert "1.csv, line 1" in capfd.readouterr().err
+    assert store.topics() == []
+
+
+def test_replacement_character_in_a_hadoop_codec_needs_the_flag(run, store, capfd):
+    flags = ["--schema", "s STRING"]
+    assert run({"1.csv.deflate": zlib.compress("s\ncafé\n".encode("windows-1252"))}, *flags) == jobs.FAILED
+    assert "--no-text-check" in capfd.readouterr().err
+    assert store.topics() == []
+    assert run({"1.csv.deflate": zlib.compress("s\ncafé\n".encode())}, *flags) == 0
+    assert run({"2.csv.deflate": zlib.compress("s\n\ufffd\n".encode())}, *flags, "--no-text-check") == 0
+    assert rows(store) == [("café",), ("\ufffd",)]
 
 
 def test_ambiguous_values_are_read_alike_in_all_files_and_runs(run, store, tmp_path):

@@ -31,12 +31,11 @@ from jjq.loading.inference import infer_schema
 from jjq.loading.ledger import ConventionLedger
 from jjq.loading.names import describe_unknown
 from jjq.loading.sources import InputFile, InputSource
-from pyspark_jjq.jobs import csv_headers
+from pyspark_jjq.jobs import csv_headers, csv_text
 from pyspark_jjq.jobs.checks import Refused
 from pyspark_jjq.jobs.flags import as_local, local_path, positive
 
 _BINARY_FILE = "path STRING, modificationTime TIMESTAMP, length LONG, content BINARY"
-_HADOOP_CODECS = {".deflate", ".lz4", ".snappy"}
 _SPARK_MODES = {"fail": "FAILFAST", "null": "PERMISSIVE", "drop": "DROPMALFORMED"}
 _SWITCH = {"action": "store_const", "const": True}
 _LOADER_FLAGS: dict[str, dict[str, Any]] = {
@@ -67,6 +66,8 @@ def add_file_flags(parser: argparse.ArgumentParser) -> None:
     add("--malformed", choices=list(_SPARK_MODES), default="fail", help=text)
     text = "files per micro-batch, oldest first; 1 preserves file order (default: %(default)s)"
     add("--files-per-batch", type=positive, default=1000, metavar="N", help=text)
+    text = "let Spark's CSV reader store U+FFFD in place of bytes that are not UTF-8"
+    add("--no-text-check", action="store_true", help=text)
     group = parser.add_argument_group("reading files, as in `jjq push`")
     group.add_argument(
         "--reader",
@@ -130,9 +131,11 @@ class FileStream:
         options = self._options
         stream = spark.readStream.option("maxFilesPerTrigger", options.files_per_batch)
         if self._reader == "spark" or (self._required_reader is None and _is_spark_only(schema)):
-            return (
-                stream.format(options.format).schema(schema).options(**self._spark_options()).load(self._escaped_path())
-            )
+            stream = stream.format(options.format).schema(schema).options(**self._spark_options())
+            rows = stream.load(self._escaped_path())
+            if options.format == "csv" and not options.no_text_check:
+                return csv_text.require_utf8(rows)
+            return rows
         schema = schema.toNullable()
         checkpoint = as_local(options.checkpoint)
         parse = functools.partial(
@@ -231,7 +234,7 @@ def _data_files(directory: Path) -> Iterator[Path]:
 def _choose_reader(files: list[Path], file_format: str) -> str:
     if file_format == "parquet" and (not files or _written_by_spark(files[0])):
         return "spark"
-    return "spark" if any(path.suffix in _HADOOP_CODECS for path in files) else "jjq"
+    return "spark" if any(path.suffix in csv_text.HADOOP_CODECS for path in files) else "jjq"
 
 
 def _written_by_spark(path: Path) -> bool:

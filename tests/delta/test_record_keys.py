@@ -18,6 +18,15 @@ def test_first_rows_bring_their_keys(store, lake, starts_empty, caplog):
     assert not caplog.records
 
 
+def test_first_rows_of_a_replacement_bring_their_keys(store, lake):
+    store.create_topic("t", schema={"id": int}).push({"id": 1})
+    topic = store.swap_topic(store.draft_topic("t", mode="overwrite"))
+    exported(store, lake)
+    topic.push({"id": 2}, key="b")
+    exported(store, lake)
+    assert copied(lake)["_key"].to_pylist() == [b"b"]
+
+
 @pytest.mark.parametrize(("key", "metadata"), [(None, None), ("a", [])])
 def test_copy_has_no_key_column_if_there_are_none_or_they_are_declined(store, lake, key, metadata):
     store.create_topic("t", schema={"id": int}).push({"id": 1}, key=key)

@@ -108,6 +108,37 @@ def test_rows_that_return_do_not_reach_a_stream_again(store, lake, undo, partiti
     assert streamed(lake) == [1, 2, 3]
 
 
+@pytest.mark.sampled(4, fast=2)
+@pytest.mark.parametrize("partition_by", [None, "day"])
+@pytest.mark.parametrize("is_erased", [True, False])
+@pytest.mark.parametrize("mistake", ["replacement", "delete"])
+def test_rows_around_a_revert_reach_a_stream(store, lake, mistake, is_erased, partition_by):
+    store.create_topic("t", schema=SCHEMA, sync="none")
+    push(store, 1, 2)
+    exported(store, lake, partition_by=partition_by)
+    for number in (3, 4):
+        push(store, number)
+        CHANGES[mistake](store)
+        store.revert_topic("t")
+    push(store, 5)
+    if is_erased:
+        store.erase_replaced("t")
+    exported(store, lake)
+    assert streamed(lake) == sorted(copied(lake)["id"].to_pylist()) == [1, 2, 3, 4, 5]
+
+
+def test_rows_before_and_within_a_reverted_replacement_reach_a_stream(store, lake):
+    store.create_topic("t", schema=SCHEMA, sync="none")
+    push(store, 1)
+    exported(store, lake)
+    push(store, 2)
+    CHANGES["replacement"](store)
+    push(store, 3)
+    store.revert_topic("t", force=True)
+    exported(store, lake)
+    assert (streamed(lake), sorted(copied(lake)["id"].to_pylist())) == ([1, 2, 3], [1, 2])
+
+
 def test_restored_row_that_no_export_saw_is_warned_of(store, topic, lake, caplog):
     exported(store, lake)
     topic.push({"id": 3})

@@ -49,12 +49,19 @@ class _Stretch(NamedTuple):
 
 
 def replaced_with_new_records(saved_position: ExportPosition, source: ExportSource) -> list[str]:
-    """Return the IDs of the topics whose last records were replaced before the export saw them, oldest first."""
-    return [
+    """Return the IDs of the topics whose last records were replaced before the export saw them, oldest first.
+
+    The records that a revert has brought back come from the source instead, unless the saved position must first move
+    past them to reach another replaced topic.
+    """
+    topic_ids = [
         stretch.end.topic_id
         for stretch in _find_stretches(saved_position, source)
         if stretch.has_records and not _is_continued(source, stretch.end.topic_id)
     ]
+    while topic_ids and _revert_shifts(source, topic_ids[-1]):
+        topic_ids.pop()
+    return topic_ids
 
 
 def may_have_returned_rows(saved_position: ExportPosition, source: ExportSource) -> bool:
@@ -92,7 +99,8 @@ def appended_ranges(table: ExportTable, source: ExportSource) -> RangesByPartiti
     ranges: dict[int, list[range]] = {}
     is_exact = True
     for number, stretch in enumerate(_find_stretches(saved_position, source)):
-        if not (stretch.has_records and _is_continued(source, stretch.start.topic_id)):
+        topic_id = stretch.start.topic_id
+        if not (stretch.has_records and (_is_continued(source, topic_id) or _revert_shifts(source, topic_id))):
             continue
         start_offsets = _translate_offsets(source, stretch.start)
         end_offsets = _translate_offsets(source, stretch.end)
@@ -181,8 +189,17 @@ def _is_continued(source: ExportSource, topic_id: str) -> bool:
     return continuation is not None and continuation.distance(topic_id) is not None
 
 
+def _revert_shifts(source: ExportSource, topic_id: str) -> Sequence[int]:
+    """Return how much higher this topic's offsets are in the source, if that is a revert's copy of all its records."""
+    original = source.topic.row.swap.reverted_topic(topic_id)
+    return () if original is None or original.lineage_starts else original.shifts  # a recovery may have reused offsets
+
+
 def _translate_offsets(source: ExportSource, point: _TopicPoint) -> list[TranslatedPosition]:
     """Translate the end offsets of a possibly replaced topic into positions in the source's topic, by partition."""
+    if shifts := _revert_shifts(source, point.topic_id):
+        triples = itertools.zip_longest(point.end_offsets, shifts, source.position.ends, fillvalue=0)
+        return [TranslatedPosition(end + shift, True, True, end + shift) for end, shift, _ in triples]
     old_topic: TopicRow | str = point.topic_id
     if point.topic_id != source.position.topic_id:
         # If the old topic is unavailable, translate by its ID alone, which gives a less exact position.

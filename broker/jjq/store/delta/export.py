@@ -19,6 +19,7 @@ from jjq.base.checks import check_bool, check_int, check_list, short_repr
 from jjq.columns.schema import METADATA_TYPES
 from jjq.errors import CommitConflict, DataLoss, Forbidden, Hint, InvalidArgument, JjqError, TopicDeleted
 from jjq.reports import DeltaExport, Progress, no_progress
+from jjq.scans.history import has_had_records
 from jjq.store.delta import maintenance, pacing
 from jjq.store.delta.appended import replaced_with_new_records
 from jjq.store.delta.location import DeltaLocation
@@ -247,7 +248,7 @@ class Exporter:
                 metadata = [name for name in table.schema.names if name in METADATA_TYPES]
         topic = self._open_topic()
         source = ExportSource(topic.pinned(), topic.name, partition_by, metadata or (), skip=self._skips_loss)
-        has_first_rows = table is None or self._overwrite or not any(table.position.ends)
+        has_first_rows = table is None or self._overwrite or _has_had_no_rows(table, source)
         if self._metadata is None and has_first_rows and source.finds_omitted_keys():
             metadata = [*(metadata or ()), "_key"]
             return ExportSource(topic.pinned(), topic.name, partition_by, metadata, skip=self._skips_loss)
@@ -294,6 +295,14 @@ class Exporter:
         if message not in self._logged_warnings:
             self._logged_warnings.add(message)
             _log.warning("%s: %s", self._location.name, message)
+
+
+def _has_had_no_rows(table: ExportTable, source: ExportSource) -> bool:
+    """Return whether the table is a copy of the topic from before its first record, whose offset may be above 0."""
+    position = table.position
+    if position.topic_id == source.position.topic_id:
+        return not has_had_records(source.topic.row, position.ends)
+    return not any(position.ends)
 
 
 def _check_metadata(metadata: object) -> list[str]:

@@ -75,8 +75,10 @@ def load(
         return reader.option("includeHeaders", topic.schema is None).load()
 
     with jjq.open(location, read_only=True) as store:
-        start_offsets = {offsets.partition: offsets.start for offsets in store.topic(topic.name).offsets()}
-    if since is not None or topic.config.history_us is None or not any(start_offsets.values()):
+        current_topic = store.topic(topic.name)
+        start_offsets = {offsets.partition: offsets.start for offsets in current_topic.offsets()}
+        has_base = any(snapshot.is_base for snapshot in current_topic.table_snapshots())
+    if since is not None or topic.config.history_us is None or not has_base:
         # With this strategy, a range that starts after the last record is empty instead of an error.
         return read(startingTimestamp=since, startingOffsetsByTimestampStrategy="latest", endingTimestamp=until)
     if until is not None:

@@ -369,6 +369,11 @@ def test_replay_includes_the_rows_from_before_the_history(spark: SparkSession, s
     for output, flags, wanted in (("all", [], [1, 3]), ("part", ["--where", "land = 'DE'"], [1])):
         replay.main(["--store", str(store.path), "--topic", "users", "--output", output, *flags], spark)
         assert sorted(store.topic(output).table()["id"].to_pylist()) == wanted
+    draft = store.draft_topic("users", mode="overwrite")
+    draft.push({"id": 4, "land": "FR"})
+    store.swap_topic(draft)  # it starts above offset 0, and has no base
+    replay.main(["--store", str(store.path), "--topic", "users", "--output", "replaced"], spark)
+    assert store.topic("replaced").table()["id"].to_pylist() == [4]
 
 
 def test_replay_rejects_bad_flags_without_creating_a_topic(spark: SparkSession, store: jjq.Store) -> None:

@@ -25,6 +25,7 @@ from jjq.engine.topic_log import all_topics, log_reader
 from jjq.engine.transactions.pending_transactions import PendingTransactions
 from jjq.errors import DamagedSegment, JjqError
 from jjq.model import PartitionLag, PartitionOffsets
+from jjq.scans.history import original_start_offsets
 from jjq.storage.bucket.cold import ColdSettings
 from jjq.storage.bucket.reader import estimate_offset
 from jjq.storage.context import Context
@@ -140,6 +141,7 @@ def _tier_stats(tiers: Tiers, *, archives: bool, active_bytes: int = 0) -> dict[
 def _topic_stats(topic: Topic, figures: TopicFigures, *, archives: bool) -> dict[str, Any]:
     config = topic.config
     (records_before, bytes_before) = topic.row.swap.pushed_before or (0, 0)
+    expired_records = figures.start_offset_sum - sum(original_start_offsets(topic.row))
     return {
         "name": topic.name,
         "id": topic.id,
@@ -157,7 +159,7 @@ def _topic_stats(topic: Topic, figures: TopicFigures, *, archives: bool) -> dict
         "segments": figures.segments,
         "key": list(config.key) if config.key else None,
         "ephemeral": config.ephemeral,
-        "dropped": figures.dropped_records + figures.start_offset_sum if config.ephemeral else None,
+        "dropped": figures.dropped_records + expired_records if config.ephemeral else None,
     }
 
 

@@ -19,6 +19,7 @@ from jjq.config import has_bases
 from jjq.errors import InvalidArgument, SchemaMismatch, TopicDeleted
 from jjq.filters.from_arrow import analyse
 from jjq.format.projection import output_schema
+from jjq.scans.history import initial_start_offsets
 from jjq.scans.scan import Scan
 
 _BATCH_ROWS = 1 << 18
@@ -64,9 +65,10 @@ class TopicDataset(dataset.Dataset):  # type: ignore[misc]
         end_offsets = self._point.ends
         if not self._latest_by_key:
             return sum(end_offsets.values()) - (self._point.removed or 0)
+        first_offsets = dict(enumerate(initial_start_offsets(self._topic.row)))
+        counts = {partition: end - first_offsets.get(partition, 0) for partition, end in end_offsets.items()}
         if not self._topic.uses_snapshots(skip=False):
-            return sum(end_offsets.values())
-        counts = dict(end_offsets)
+            return sum(counts.values())
         for snapshot in self._topic.table_snapshots():
             partition = snapshot.partition
             if partition in end_offsets and snapshot.end <= end_offsets[partition]:

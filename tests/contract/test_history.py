@@ -9,7 +9,7 @@ import pytest
 
 import jjq
 from tests.support.old_settings import allowing_keyed_retention
-from tests.support.tables import eager_snapshots, files_with, pass_history  # noqa: F401
+from tests.support.tables import eager_snapshots, files_with, pass_history, read_log  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("eager_snapshots")
 SCHEMA = {"id": int, "name": str, "version": int}
@@ -44,7 +44,7 @@ def test_the_table_outlives_its_records(store):
     expected, ends = topic.table(metadata=EVERYTHING), topic.resolve("latest")
     assert store.maintain().expired == 0
     assert pass_history(store).expired_records == 32
-    assert (topic.resolve("earliest"), len(topic.read().read_all())) == (ends, 0)
+    assert (topic.resolve("earliest"), len(read_log(topic))) == (ends, 0)
     assert topic.table(metadata=EVERYTHING).equals(expected)
     push(topic, "newest", [1, 19])
     topic.delete(2)

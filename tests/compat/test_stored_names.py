@@ -26,8 +26,8 @@ STORED_FIELDS = {
     "jjq.engine.resuming.acceptances:_Acceptance": "last_batch given_at",
     "jjq.history.continuation:Continuation": """
         since earlier numbered_by kept starts floors highest_floors first_removed early_shifts lowest piped_floors
-        earlier_removals without_rows first_id last_id originals before_rename shifts total_shifts series_floors
-        inserted""",
+        earlier_removals without_rows first_id last_id originals before_rename numbered_from shifts total_shifts
+        series_floors inserted""",
     "jjq.history.queries:QueryInfo": "name application application_id source_offsets targets dead_letter dead_letters",
     "jjq.history.queries:QueryRecord": """
         info is_sink checkpoint has_state resumed_at first_batch is_to_table started_at is_complete
@@ -41,8 +41,8 @@ STORED_FIELDS = {
     "jjq.history.swap_record:BackdatedRange": "partition start end",
     "jjq.history.swap_record:SwapRecord": """
         at names origin history_from swapped_at written current_during last_visible_as first_epoch_s
-        changed_settings continues pushed_before former_ends backdated copy_of base_until mode replaces removed
-        pipes backdated_from_end backdated_if_carried copied is_strict before_key""",
+        changed_settings continues pushed_before former_ends backdated copy_of base_until copies_first_topic
+        mode replaces removed pipes backdated_from_end backdated_if_carried copied is_strict before_key""",
     "jjq.history.versions:Change": "operation removed details",
     "jjq.history.versions:WriteDetails": "command inserted updated deleted statement_id user_metadata",
     "jjq.model:ChannelRow": "id topic_id topic name ack_timeout_us max_attempts ordered dead_letter paused created_at",

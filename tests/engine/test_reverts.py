@@ -1,7 +1,9 @@
 """A revert copies the replaced topic to later offsets. It loses nothing, and writes no sealed segment again."""
 
 import io
+import json
 import os
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pyarrow as pa
@@ -12,7 +14,7 @@ from jjq import recovery
 from jjq.config import DAY_US
 from jjq.directory import copier
 from jjq.engine.maintenance.run import Maintenance
-from jjq.engine.swaps import hidden_topics, reverts, shifted_copies
+from jjq.engine.swaps import hidden_topics, inherited_past, reverts, shifted_copies
 from jjq.engine.write import staging
 from jjq.format.sealed import SealedWriter
 from jjq.storage.upkeep import STAGED_US
@@ -112,6 +114,85 @@ def test_rebuilt_catalog_has_the_copy(store, state):
         assert_intact(history.store)
     for name in ("definition", "starts", "log", "table"):
         assert rebuilt_answers[name] == answers[name]
+
+
+def read_ids(topic, *arguments, **options):
+    return topic.read(*arguments, **options).read_all()["id"].to_pylist()
+
+
+def overwrite_and_revert(store, where=None):
+    store.overwrite_topic("t", [{"id": 99}], where)
+    return store.revert_topic("t")
+
+
+@pytest.mark.parametrize("where", [None, "id >= 5", "id = 99"], ids=["replacement", "correction", "load"])
+def test_offset_below_an_earlier_trim_is_still_a_loss(store, where):
+    topic = store.create_topic("t", schema={"id": int})
+    topic.push_table(pa.table({"id": range(6)}))
+    topic.trim(3)
+    for _ in range(2):
+        topic = overwrite_and_revert(store, where)
+        for offset in (0, 2):
+            with pytest.raises(jjq.DataLoss):
+                read_ids(topic, offset)
+        assert read_ids(topic, 2, on_data_loss="skip") == [3, 4, 5]
+        assert read_ids(topic, 3) == [3, 4, 5]
+        assert read_ids(topic) == [3, 4, 5]
+
+
+def test_offset_below_a_start_that_only_moved_is_no_loss(store):
+    store.create_topic("t", schema={"id": int}).push_table(pa.table({"id": range(3)}))
+    store.delete_rows("t", "id = 1")
+    assert read_ids(overwrite_and_revert(store), 0) == [0, 2]
+    store.overwrite_topic("t", [{"id": 7}])
+    assert read_ids(overwrite_and_revert(store), 0) == [7]
+
+
+def test_version_is_readable_after_many_reverts(store):
+    topic = store.create_topic("t", schema={"id": int}, sync="none")
+    topic.push({"id": 1})
+    version = topic.versions()[0].version
+    for _ in range(8):
+        topic = overwrite_and_revert(store)
+    store.erase_replaced("t")
+    assert read_ids(topic, version=version) == [1]
+    assert read_ids(store.restore_topic("t", version=version)) == [1]
+
+
+def test_copy_forgets_its_oldest_originals_at_a_size_limit(store, monkeypatch):
+    monkeypatch.setattr(inherited_past, "_MAX_ORIGINALS_BYTES", 1000)
+    topic = store.create_topic("t", schema={"id": int}, sync="none")
+    versions = []
+    for number in range(8):
+        topic.push({"id": number})
+        versions.append(topic.versions()[0].version)
+        topic = overwrite_and_revert(store)
+    store.erase_replaced("t")
+    assert len(json.dumps(topic.row.swap.copy_of)) < 1100
+    assert read_ids(topic, version=versions[4]) == [0, 1, 2, 3, 4]
+    with pytest.raises(jjq.DataLoss):
+        read_ids(topic, version=versions[0])
+
+
+@pytest.mark.parametrize("key", [None, "id"])
+def test_range_that_ends_before_the_creation_is_still_empty(store, key):
+    before_creation = datetime(2020, 1, 1, tzinfo=UTC)
+    store.create_topic("t", schema={"id": int}, key=key).push({"id": 1})
+    for _ in range(2):
+        replace_all_rows(store)
+        topic = store.revert_topic("t")
+        assert read_ids(topic, end=before_creation) == []
+        with pytest.raises(jjq.DataLoss):
+            store.restore_topic("t", time=before_creation)
+        store.erase_replaced("t")
+
+
+def test_copy_of_a_replacement_refuses_a_time_of_its_predecessor(store):
+    store.create_topic("t", schema={"id": int}).push({"id": 1})
+    before_replacement = datetime.now(UTC)
+    store.overwrite_topic("t", [{"id": 2}])
+    with pytest.raises(jjq.DataLoss):
+        read_ids(overwrite_and_revert(store), end=before_replacement)
 
 
 def test_revert_adds_no_file_to_a_directory(store):

@@ -243,6 +243,19 @@ class Continuation(NamedTuple):
         )
 
 
+def lowest_intact_offsets(start_offsets: Sequence[int], continuation: Continuation | None) -> list[int]:
+    """Returns, for each partition of a topic, the lowest position from which a reader has missed no record.
+
+    That is the start offset if records have expired. It can be lower if corrections or replacements only moved the start.
+    """
+    lowest_offsets = list(start_offsets)
+    if continuation and (continuation.lowest or continuation.kept):
+        for partition, start in enumerate(continuation.starts):
+            if start == start_offsets[partition]:  # nothing has expired since the topic was swapped in
+                lowest_offsets[partition] = continuation.lowest_intact_offset(partition)
+    return lowest_offsets
+
+
 def successor_id(predecessor: Continuation | None) -> str:
     """An ID for the draft of a correction, given the continuation of the topic that it corrects.
 

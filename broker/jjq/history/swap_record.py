@@ -42,6 +42,7 @@ class SwapRecord(NamedTuple):
     # Only the copy that a revert has made has the following.
     copy_of: Sequence[Mapping[str, Any]] = ()  # each is a `RevertedTopic`
     base_until: int = 0  # its records up to this timestamp were the rows of a base snapshot, so they are not a history
+    copies_first_topic: bool = False  # its original took no topic's place, although `history_from` is set
     # Only a draft has the following.
     mode: str | None = None
     replaces: Sequence[Any] | None = None  # with `removed`, a `SwapState`
@@ -94,6 +95,11 @@ class SwapRecord(NamedTuple):
     def after_replacing(self, old_swap: SwapRecord, settings: Iterable[str]) -> SwapRecord:
         return self._replace(changed_settings={**old_swap._setting_changes, **dict.fromkeys(settings, self.at)})
 
+    @property
+    def has_predecessor(self) -> bool:
+        """Whether another topic had the name before `history_from`."""
+        return bool(self.history_from) and not self.copies_first_topic
+
     def was_current(self, time_us: int) -> bool:
         """Whether the topic is known to have been visible at a time before `at`."""
         return any(start <= time_us < end for start, end in self.current_during)
@@ -102,5 +108,5 @@ class SwapRecord(NamedTuple):
         """Like `was_current`, but also true before the first recorded period, unless another topic had the name."""
         first_start = self.current_during[0][0] if self.current_during else self.swapped_at or self.at
         return self.was_current(time_us) or (
-            time_us < first_start and not (self.history_from and time_us < self.history_from)
+            time_us < first_start and not (self.has_predecessor and time_us < self.history_from)
         )

@@ -80,9 +80,8 @@ class StreamLosses(LossPolicy):
                 f"{START_OVER}. A query that continues processes every row again"
             )
         return (
-            f"{problem}. Restart the query with the option skipChangeCommits and the same checkpoint, while the "
-            "replaced topics are still kept. A new checkpoint would repeat the rows that it has read, and so would a "
-            "query that continues without that option"
+            f"{problem}. Restart the query with the option skipChangeCommits and the same checkpoint. A new "
+            "checkpoint would repeat the rows that it has read, and so would a query that continues without that option"
         )
 
     def _describe_replacement(self, name: str, old_id: str, new_id: str) -> str:

@@ -27,7 +27,7 @@ from jjq.engine.write import objects, staging
 from jjq.errors import CommitConflict, Hint, InvalidArgument, TopicInUse
 from jjq.format import kafka_routing
 from jjq.format.key_sets import KEY, KeySet
-from jjq.history.continuation import Continuation, CopiedPartition, first_of_series
+from jjq.history.continuation import Continuation, CopiedPartition, first_of_series, lowest_intact_offsets
 from jjq.model import SWAP, PartitionOffsets, Slice, StagedFile, TopicOffsets, TopicRow, visible_name
 from jjq.plans.losses import is_compacted
 from jjq.plans.preconditions import Precondition, may_expire
@@ -273,7 +273,6 @@ class Handover:
         # `kept` is 0 after a replacement or rename, and after a correction that an earlier release renumbered.
         continued_correction = last_correction if last_correction and last_correction.kept else None
         highest_floors = dict(enumerate(continued_correction.highest_floors)) if continued_correction else {}
-        lowest_from = last_correction if last_correction and last_correction.lowest else continued_correction
         without_rows = 0
         if not self._new_rows:
             without_rows = continued_correction.without_rows + 1 if continued_correction else 1
@@ -287,7 +286,7 @@ class Handover:
             highest_floors=[max(floor, highest_floors.get(partition, 0)) for partition, floor in enumerate(floors)],
             first_removed=[copy.first_removed for copy in self._copies],
             early_shifts=[-copy.removed for copy in self._copies],
-            lowest=self._lowest_intact_offsets(old_topic, lowest_from),
+            lowest=lowest_intact_offsets(self._table_start_offsets(old_topic), last_correction),
             piped_floors=self._piped_floors(last_correction, floors),
             earlier_removals=continued_correction.recent_removals() if continued_correction else (),
             without_rows=without_rows,
@@ -296,19 +295,10 @@ class Handover:
             numbered_from=numbered_from(old_topic),
         ).following(last_correction)
 
-    def _lowest_intact_offsets(self, old_topic: TopicRow, last_correction: Continuation | None) -> list[int]:
-        """Returns, for each partition, the lowest position from which a reader has missed no record.
-
-        That is the old start offset if records have expired. It can be lower if corrections only moved records up.
-        """
-        lowest_offsets = list(self._old_start_offsets)
+    def _table_start_offsets(self, old_topic: TopicRow) -> Sequence[int]:
         if has_bases(old_topic.config):
-            lowest_offsets = [emptied_at(old_topic, partition) for partition in range(len(lowest_offsets))]
-        if last_correction:
-            for partition, start in enumerate(last_correction.starts):
-                if start == lowest_offsets[partition]:  # nothing has expired since the previous correction
-                    lowest_offsets[partition] = last_correction.lowest_intact_offset(partition)
-        return lowest_offsets
+            return [emptied_at(old_topic, partition) for partition in range(len(self._old_start_offsets))]
+        return self._old_start_offsets
 
     def _piped_floors(self, last_correction: Continuation | None, floors: Sequence[int]) -> list[int]:
         """Returns each partition's offset below which a source offset that a pipe stored may name another record.

@@ -15,7 +15,10 @@ from jjq.history.swap_record import SwapRecord
 from jjq.model import PartitionOffsets, TopicRow
 from jjq.scans.history import initial_start_offsets, table_start_offsets, visible_from
 
-_MAX_REVERTED_TOPICS = 4  # a topic that is reverted again and again is a copy of a copy
+# A topic that is reverted again and again is a copy of a copy. Its settings describe its latest originals, as many as
+# fit into this size, and at least this number.
+_MAX_ORIGINALS_BYTES = 64 << 10
+_MIN_ORIGINALS = 4
 
 
 def inherit(
@@ -54,7 +57,9 @@ def inherit(
     visible_at = visible_from(source)
     periods = [[max(start, visible_at), end] for start, end in source.swap.current_during if visible_at < end]
     if periods:
-        record = record._replace(current_during=periods, history_from=periods[0][0])
+        record = record._replace(
+            current_during=periods, history_from=periods[0][0], copies_first_topic=not source.swap.has_predecessor
+        )
     return record
 
 
@@ -67,7 +72,8 @@ def _list_reverted_topics(source: TopicRow, reverted_topic: RevertedTopic) -> li
         ancestor = RevertedTopic.load(stored_fields).for_next_copy(reverted_topic)
         if ancestor is not None and reverted_topic.emptied_at in (0, ancestor.emptied_at):
             ancestors.append(ancestor)
-    return [*ancestors, reverted_topic][-_MAX_REVERTED_TOPICS:]
+    max_count = max(_MIN_ORIGINALS, _MAX_ORIGINALS_BYTES // len(json.dumps(reverted_topic._asdict())))
+    return [*ancestors, reverted_topic][-max_count:]
 
 
 def _last_removal_time(tx: Statements, reverted_topic: RevertedTopic, now: int) -> int:

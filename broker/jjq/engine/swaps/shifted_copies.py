@@ -23,7 +23,7 @@ from jjq.engine.early_closes import CLOSED_EARLY, WEIGHTS
 from jjq.engine.swaps.drafts import OpenTopic, fill
 from jjq.engine.swaps.hidden_topics import draft_name
 from jjq.errors import DamagedSegment, DataLoss, JjqError
-from jjq.history.continuation import Continuation
+from jjq.history.continuation import Continuation, lowest_intact_offsets
 from jjq.history.reverted_topics import ORIGINAL_STARTS
 from jjq.history.swap_record import BackdatedRange, SwapRecord
 from jjq.history.versions import EARLIER_USE, FORMER_NAMES
@@ -106,6 +106,9 @@ def _plan_partitions(
 
 def _create_draft(context: Context, source: TopicRow, state: SwapRecord, plans: Sequence[_PartitionPlan]) -> TopicRow:
     continuation = Continuation.starting_at([plan.table_start + plan.shift for plan in plans])
+    if not source.swap.mode:  # no reader has had a position in a draft
+        table_starts = [plan.table_start for plan in plans]
+        continuation = continuation._replace(lowest=lowest_intact_offsets(table_starts, source.swap.continuation))
     state = state._replace(continues=continuation._asdict(), backdated_from_end=_backdated_from_end(source, plans))
     config = _shift_entries(source, plans) | {SWAP: state.to_stored_fields()}
     while True:

@@ -108,6 +108,20 @@ def test_recreated_pipe_repeats_nothing_after_a_restore(store):
     assert column(store) == [0, 1, 2, 3, 4]
 
 
+def test_recreated_pipe_that_lagged_at_a_restore_needs_an_empty_target(store):
+    version = piped(store, *VALUES).versions()[0].version
+    store.delete_rows("orders", "_offset = 1")
+    store.delete_pipe("table")
+    push(store.topic("orders"), {"id": 4})
+    store.restore_topic("orders", version=version)
+    with pytest.raises(jjq.InvalidArgument):
+        store.create_pipe("orders", "table")
+    store.topic("table").empty()
+    store.create_pipe("orders", "table")
+    store.run_pipes()
+    assert column(store) == [0, 1, 2, 3]
+
+
 def test_rebuilt_mirror_with_a_history_finds_earlier_values(store):
     table = table_of(store)
     mirror(store, history="1 day", on_error="rescue")

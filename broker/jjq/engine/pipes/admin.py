@@ -24,6 +24,7 @@ from jjq.engine.pipes.source import source_offsets, start_positions
 from jjq.engine.pipes.stored_warnings import WARNINGS, clear_warnings
 from jjq.engine.topic_log import find_topic, open_topic
 from jjq.errors import Hint, InvalidArgument, PipeExists
+from jjq.history.versions import ANY_VERSION
 from jjq.model import LogPosition, TopicOffsets, TopicRow, check_name
 from jjq.pipe_settings import Decoding, PipeInfo, PipeSettings
 from jjq.start import Edge, parse_for
@@ -163,7 +164,8 @@ class EnginePipes:
         if target.key:  # a repeated row only replaces itself
             return {}
         end_offsets = {partition: progress.offset for partition, progress in last_progress.items()}
-        if not last_progress and not twin_pipes and is_earliest and source.row.created_at <= row.created_at:
+        starts_over = not last_progress and not twin_pipes and is_earliest
+        if starts_over and source.row.created_at <= row.created_at:
             # No progress remains if the pipe was lost, or deleted by release 0.4.0, so use the target's rows.
             end_offsets = source_end_offsets(self._context, target, source.name)
             # Release 0.5.0 passed no positions on to a replacement, which may also have deleted the last rows.
@@ -171,6 +173,11 @@ class EnginePipes:
                 for former_id in {row.table_id, *row.swap.names}:
                     for partition, progress in self._catalog.deleted_pipe_positions(source.id, former_id).items():
                         end_offsets[partition] = max(progress.offset, end_offsets.get(partition, 0))
+        if starts_over and _was_restored(source) and source_end_offsets(self._context, target, source.name):
+            raise InvalidArgument(
+                f"topic {row.name!r} has rows from before {source.name!r} was restored, which this pipe would add again; "
+                f"empty {row.name!r} first"
+            )
         problem = f"topic {row.name!r} already has rows from {source.name!r}, which this pipe would add again"
         _check_starts_after(positions, end_offsets, problem)
         return {}
@@ -339,6 +346,11 @@ def default_name(pipes: list[PipeRow], settings: PipeSettings) -> str:
         number += 1
         name = f"{stem}-{number}"
     return check_name(name, "pipe")
+
+
+def _was_restored(topic: Topic) -> bool:
+    versions = topic.versions(up_to=ANY_VERSION)
+    return any(version.operation == "restore" and version.topic_id == topic.id for version in versions)
 
 
 def _check_starts_after(positions: dict[int, LogPosition], end_offsets: dict[int, int], problem: str) -> None:

@@ -70,20 +70,40 @@ def test_rebuild_matches_rows_from_before_reverts_of_the_source(store, is_change
 
 @pytest.mark.parametrize("is_lagging", [False, True])
 @pytest.mark.parametrize("mistake", ["delete", "load"])
-def test_recreated_pipe_repeats_nothing_after_a_revert(store, mistake, is_lagging):
+@pytest.mark.parametrize("undo", ["revert", "restore"])
+def test_pipe_that_ran_across_the_undone_write_needs_an_empty_target(store, undo, mistake, is_lagging):
     piped(store, *VALUES)
     if is_lagging:
         store.pause_pipe("table")
         push(store.topic("orders"), {"id": 4})
+    version = store.topic("orders").versions()[0].version
     if mistake == "delete":
         store.delete_rows("orders", "_offset = 1")
     else:
         store.overwrite_topic("orders", [b"{}"], "value = X'7B7D'")
     store.delete_pipe("table")
-    push(store.revert_topic("orders"), {"id": 5})
+    source = store.revert_topic("orders") if undo == "revert" else store.restore_topic("orders", version=version)
+    push(source, {"id": 5})
+    with pytest.raises(jjq.InvalidArgument):
+        store.create_pipe("orders", "table")
+    store.topic("table").empty()
     store.create_pipe("orders", "table")
     store.run_pipes()
     assert column(store) == ([0, 1, 2, 3, 4, 5] if is_lagging else [0, 1, 2, 3, 5])
+
+
+def test_position_from_before_a_reverted_correction_is_dropped_if_a_later_pipe_has_read_on(store):
+    source = piped(store, {"id": 0}, {"id": 1})
+    store.delete_pipe("table")
+    push(source, {"id": 2})
+    store.delete_rows("orders", "_offset = 0")
+    store.create_pipe("orders", "table")
+    store.run_pipes()
+    store.delete_pipe("table")
+    store.revert_topic("orders")
+    with pytest.raises(jjq.InvalidArgument):
+        store.create_pipe("orders", "table")
+    assert column(store) == [0, 1, 2]
 
 
 def test_recreated_pipe_gets_unread_rows_that_a_revert_brings_back(store):
@@ -97,29 +117,19 @@ def test_recreated_pipe_gets_unread_rows_that_a_revert_brings_back(store):
     assert column(store) == [0, 1, 2]
 
 
-def test_recreated_pipe_repeats_nothing_after_a_restore(store):
-    version = piped(store, *VALUES).versions()[0].version
-    store.delete_rows("orders", "_offset = 1")
+def test_recreated_pipe_repairs_a_keyed_table_after_a_restore(store):
+    version = source_of(store, {"id": 0, "n": 1}).versions()[0].version
+    store.create_pipe("orders", "table", key="id")
+    store.run_pipes()
+    store.delete_pipe("table")
+    replace_source(store, {"id": 0, "n": -1})
+    store.create_pipe("orders", "table", key="id")
+    store.run_pipes()
     store.delete_pipe("table")
     store.restore_topic("orders", version=version)
-    push(store.topic("orders"), {"id": 4})
-    store.create_pipe("orders", "table")
+    store.create_pipe("orders", "table", key="id")
     store.run_pipes()
-    assert column(store) == [0, 1, 2, 3, 4]
-
-
-def test_recreated_pipe_that_lagged_at_a_restore_needs_an_empty_target(store):
-    version = piped(store, *VALUES).versions()[0].version
-    store.delete_rows("orders", "_offset = 1")
-    store.delete_pipe("table")
-    push(store.topic("orders"), {"id": 4})
-    store.restore_topic("orders", version=version)
-    with pytest.raises(jjq.InvalidArgument):
-        store.create_pipe("orders", "table")
-    store.topic("table").empty()
-    store.create_pipe("orders", "table")
-    store.run_pipes()
-    assert column(store) == [0, 1, 2, 3]
+    assert store.topic("table").get(0)["n"] == 1
 
 
 def test_rebuilt_mirror_with_a_history_finds_earlier_values(store):

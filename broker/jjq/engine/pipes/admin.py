@@ -173,9 +173,9 @@ class EnginePipes:
                 for former_id in {row.table_id, *row.swap.names}:
                     for partition, progress in self._catalog.deleted_pipe_positions(source.id, former_id).items():
                         end_offsets[partition] = max(progress.offset, end_offsets.get(partition, 0))
-        if starts_over and _was_restored(source) and source_end_offsets(self._context, target, source.name):
+        if starts_over and _was_rolled_back(source) and source_end_offsets(self._context, target, source.name):
             raise InvalidArgument(
-                f"topic {row.name!r} has rows from before {source.name!r} was restored, which this pipe would add again; "
+                f"topic {row.name!r} has rows from before {source.name!r} was restored or reverted, which this pipe would add again; "
                 f"empty {row.name!r} first"
             )
         problem = f"topic {row.name!r} already has rows from {source.name!r}, which this pipe would add again"
@@ -348,9 +348,9 @@ def default_name(pipes: list[PipeRow], settings: PipeSettings) -> str:
     return check_name(name, "pipe")
 
 
-def _was_restored(topic: Topic) -> bool:
+def _was_rolled_back(topic: Topic) -> bool:
     versions = topic.versions(up_to=ANY_VERSION)
-    return any(version.operation == "restore" and version.topic_id == topic.id for version in versions)
+    return any(version.operation in ("restore", "revert") and version.topic_id == topic.id for version in versions)
 
 
 def _check_starts_after(positions: dict[int, LogPosition], end_offsets: dict[int, int], problem: str) -> None:

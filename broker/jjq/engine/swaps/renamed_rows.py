@@ -152,12 +152,7 @@ def take_name(
     if reverted_topic is not None:
         new_topic = reverted_copies.take_over(tx, reverted_topic, new_topic, new_offsets)
         if old_topic is not None:
-            pipe_positions.after_reverted_correction(tx, old_topic, reverted_topic, new_topic, new_offsets)
-    elif old_topic is not None and labelled_change is not None and handover is None:
-        if labelled_change.operation == "revert":
-            pipe_positions.after_reverted_load(tx, old_topic, new_topic, new_offsets)
-        elif labelled_change.operation == "restore":
-            pipe_positions.after_restore(tx, old_topic, new_topic, new_offsets)
+            pipe_positions.drop_outdated(tx, old_topic, reverted_topic, new_topic)
     new_state = versions.VersionState.of(new_topic, new_offsets)
     if label is None:
         new_topic = renames.record_rename(

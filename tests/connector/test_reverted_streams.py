@@ -62,6 +62,38 @@ def test_unread_records_come_from_the_copy_if_the_replaced_topics_are_gone(store
     assert drain(skipping(store), checkpoint)[1] == [9]
 
 
+def revert_with_unread_records(store):
+    """Return a checkpoint after IDs 1 and 2. IDs 3 and 4 precede a reverted overwrite, and 5 and 6 follow it."""
+    checkpoint, _ = drain(plain(store))
+    push(store, 3, 4)
+    MISTAKES["overwrite"](store)
+    store.revert_topic("t")
+    push(store, 5, 6)
+    return checkpoint
+
+
+@pytest.mark.parametrize("batch_rows", [1, 10])
+@pytest.mark.parametrize(("deleted_ids", "expected"), [([1], [3, 4, 5, 6, 7]), ([1, 6], [3, 4, 5, 7])], ids=str)
+def test_unread_records_come_from_a_corrected_copy(store, topic, deleted_ids, expected, batch_rows):
+    checkpoint = revert_with_unread_records(store)
+    for number in deleted_ids:
+        store.delete_rows("t", f"id = {number}")
+    push(store, 7)
+    store.erase_replaced("t")
+    checkpoint, ids = drain(skipping(store, maxOffsetsPerTrigger=batch_rows), checkpoint)
+    assert ids == expected
+    push(store, 8)
+    assert drain(skipping(store), checkpoint)[1] == [8]
+
+
+def test_position_among_the_deleted_rows_of_a_copy_is_reported(store, topic):
+    checkpoint = revert_with_unread_records(store)
+    store.delete_rows("t", "id IN (2, 6)")  # both are in partition 0
+    store.erase_replaced("t")
+    with pytest.raises(jjq.DataLoss):
+        drain(skipping(store), checkpoint)
+
+
 @pytest.mark.parametrize("loss", ["trim", "append to the mistake"])
 def test_unread_records_that_the_copy_lacks_are_reported(store, topic, loss):
     checkpoint, _ = drain(plain(store))

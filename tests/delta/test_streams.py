@@ -127,6 +127,24 @@ def test_rows_around_a_revert_reach_a_stream(store, lake, mistake, is_erased, pa
     assert streamed(lake) == sorted(copied(lake)["id"].to_pylist()) == [1, 2, 3, 4, 5]
 
 
+@pytest.mark.parametrize("deletes", [["id = 1"], ["id = 1", "id = 6"], ["id IN (1, 6)"]], ids=" then ".join)
+def test_rows_before_a_revert_reach_a_stream_from_its_corrected_copy(store, lake, deletes):
+    store.create_topic("t", schema=SCHEMA, sync="none")
+    push(store, 1, 2)
+    exported(store, lake)
+    push(store, 3, 4)
+    CHANGES["replacement"](store)
+    store.revert_topic("t")
+    push(store, 5, 6)
+    for condition in deletes:
+        store.delete_rows("t", condition)
+    store.erase_replaced("t")
+    exported(store, lake)
+    remaining_ids = sorted(store.topic("t").read().read_all()["id"].to_pylist())
+    assert sorted(copied(lake)["id"].to_pylist()) == remaining_ids
+    assert streamed(lake) == [1, *remaining_ids]
+
+
 def test_rows_before_and_within_a_reverted_replacement_reach_a_stream(store, lake):
     store.create_topic("t", schema=SCHEMA, sync="none")
     push(store, 1)

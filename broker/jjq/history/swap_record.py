@@ -43,6 +43,8 @@ class SwapRecord(NamedTuple):
     copy_of: Sequence[Mapping[str, Any]] = ()  # each is a `RevertedTopic`
     base_until: int = 0  # its records up to this timestamp were the rows of a base snapshot, so they are not a history
     copies_first_topic: bool = False  # its original took no topic's place, although `history_from` is set
+    # Only the corrections of such a copy have the following.
+    corrected_copy: Sequence[Any] = ()  # the copy's ID and the last entries of its `copy_of`
     # Only a draft has the following.
     mode: str | None = None
     replaces: Sequence[Any] | None = None  # with `removed`, a `SwapState`

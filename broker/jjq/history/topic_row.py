@@ -9,6 +9,7 @@ from typing import Any
 import pyarrow as pa
 
 from jjq.base.names import visible_name
+from jjq.history.reverted_topics import RevertedTopic
 from jjq.history.swap_record import SwapRecord
 
 SWAP = "swap"  # an entry beside the stored settings of a topic that is hidden or has changed its name
@@ -83,6 +84,15 @@ class TopicRow:
             return True
         continuation = self.swap.continuation
         return bool(continuation and continuation.keeps_offsets_of(topic_id))
+
+    def find_copy(self, topic_id: str) -> tuple[str, RevertedTopic] | None:
+        """Finds the copy that a revert has made of that topic, if this one is the copy or continues it.
+
+        Returns the copy's ID and the original, whose shifts give offsets in the copy, from before any correction.
+        """
+        copy_id, originals = self.swap.corrected_copy or (self.id, self.swap.copy_of)
+        original = SwapRecord(copy_of=originals).reverted_topic(topic_id)
+        return (copy_id, original) if original is not None and self.keeps_offsets_of(copy_id) else None
 
     @property
     def last_visible_as(self) -> str | None:

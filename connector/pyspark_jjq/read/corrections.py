@@ -346,7 +346,7 @@ class SkippedCorrections:
                 continue
             source_index, topic = source
             self._check_columns(topic.schema, goal_topic)
-            if not topic.row.keeps_offsets_of(ids[i]):  # it is a revert's copy
+            if not topic.row.keeps_offsets_of(ids[i]):  # it is a revert's copy, or a correction of one
                 copy_start = positions_in_copy(stretch_start, topic)
                 copy_end = positions_in_copy(end, topic)
                 if copy_start is None or copy_end is None:
@@ -383,14 +383,18 @@ class SkippedCorrections:
     ) -> tuple[int, Topic] | None:
         """Find a retained topic that has the records of topic `ids[stretch_index]`. Return its index and handle.
 
-        The topic at `first_index` is tried first, and then the later topics, newest first.
+        The topic at `first_index` is tried first, and then the later topics, newest first. The correction of a
+        revert's copy is the last resort, because positions in it may be inexact.
         """
+        corrected_copy = None
         for i in (first_index, *range(len(ids) - 1, first_index, -1)):
             with contextlib.suppress(TopicDeleted):
                 topic = table.pinned(ids[i])
                 if topic.row.keeps_offsets_of(ids[stretch_index]) or topic.row.swap.reverted_topic(ids[stretch_index]):
                     return i, topic
-        return None
+                if corrected_copy is None and topic.row.find_copy(ids[stretch_index]):
+                    corrected_copy = i, topic
+        return corrected_copy
 
     def _translate_start(self, start: TopicPositions, topic: Topic) -> tuple[TopicPositions, bool]:
         """Translate start positions to a successor's offsets, and also return whether the translation is exact.

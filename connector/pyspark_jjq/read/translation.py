@@ -45,19 +45,23 @@ def translate_positions(positions: TopicPositions, topic: Topic) -> tuple[TopicP
 
 
 def positions_in_copy(positions: TopicPositions, topic: Topic) -> TopicPositions | None:
-    """Return positions in `topic`, if they are its own or it is a revert's copy that has the records after them."""
-    if positions.id == topic.id:
-        return positions
-    original = topic.row.swap.reverted_topic(positions.id)
-    if original is None:
-        return None
-    partitions = {}
-    for p, position in positions.partitions.items():
-        moved_position = original.position_in_copy(p, position.offset, position.lineage)
-        if moved_position is None:
+    """Return the same positions in `topic`, which is a revert's copy or a correction of one.
+
+    Return None if the copy lacks the records after them, or a correction has made them inexact.
+    """
+    if not topic.row.keeps_offsets_of(positions.id):
+        if (found := topic.row.find_copy(positions.id)) is None:
             return None
-        partitions[p] = StreamPosition(*moved_position)
-    return replace(positions, id=topic.id, partitions=partitions)
+        copy_id, original = found
+        partitions = {}
+        for p, position in positions.partitions.items():
+            moved_position = original.position_in_copy(p, position.offset, position.lineage)
+            if moved_position is None:
+                return None
+            partitions[p] = StreamPosition(*moved_position)
+        positions = replace(positions, id=copy_id, partitions=partitions)
+    positions, is_exact = translate_positions(positions, topic)
+    return positions if is_exact else None
 
 
 def translate_end_positions(positions: TopicPositions, topic: Topic) -> TopicPositions:

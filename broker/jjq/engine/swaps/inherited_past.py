@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
+from dataclasses import replace
 
 from jjq.access.read_point import last_emptied
 from jjq.catalog import feed_versions
@@ -12,7 +13,7 @@ from jjq.catalog.rows import MAX_OFFSET, Statements
 from jjq.catalog.snapshot_rows import snapshot_rows
 from jjq.history.reverted_topics import RevertedTopic
 from jjq.history.swap_record import SwapRecord
-from jjq.model import PartitionOffsets, TopicRow
+from jjq.model import SWAP, PartitionOffsets, TopicRow
 from jjq.scans.history import initial_start_offsets, table_start_offsets, visible_from
 
 # A topic that is reverted again and again is a copy of a copy. Its settings describe its latest originals, as many as
@@ -61,6 +62,17 @@ def inherit(
             current_during=periods, history_from=periods[0][0], copies_first_topic=not source.swap.has_predecessor
         )
     return record
+
+
+def after_correction(old_topic: TopicRow, new_topic: TopicRow) -> TopicRow:
+    """Passes a copy's latest originals on to its correction, so that a stream can still find their unread records.
+
+    They stay out of `copy_of`, whose readers need all of an original's records, unchanged.
+    """
+    originals = old_topic.swap.copy_of[-_MIN_ORIGINALS:]
+    corrected_copy = [old_topic.id, originals] if originals else old_topic.swap.corrected_copy
+    record = new_topic.swap._replace(corrected_copy=corrected_copy)
+    return replace(new_topic, config=new_topic.config | {SWAP: record.to_stored_fields()})
 
 
 def _list_reverted_topics(source: TopicRow, reverted_topic: RevertedTopic) -> list[RevertedTopic]:

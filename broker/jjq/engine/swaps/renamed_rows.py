@@ -13,6 +13,7 @@ from jjq.catalog.rows import Statements
 from jjq.config import TopicConfig
 from jjq.engine.swaps import (
     backdated,
+    inherited_past,
     inherited_retention,
     pipe_positions,
     reverted_copies,
@@ -133,6 +134,7 @@ def take_name(
         else:
             new_topic = _continue_push_counts(tx, old_topic, new_topic, added=None)
     if handover and old_topic:
+        new_topic = inherited_past.after_correction(old_topic, new_topic)
         new_topic, new_offsets = handover.commit(tx, old_topic, new_topic)
         new_topic = backdated.after_swap(source, new_topic, new_offsets, old_topic, offsets_of(old_topic.id))
     else:

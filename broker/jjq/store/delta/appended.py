@@ -59,7 +59,7 @@ def replaced_with_new_records(saved_position: ExportPosition, source: ExportSour
         for stretch in _find_stretches(saved_position, source)
         if stretch.has_records and not _is_continued(source, stretch.end.topic_id)
     ]
-    while topic_ids and _revert_shifts(source, topic_ids[-1]):
+    while topic_ids and _find_copy(source, topic_ids[-1]):
         topic_ids.pop()
     return topic_ids
 
@@ -100,7 +100,7 @@ def appended_ranges(table: ExportTable, source: ExportSource) -> RangesByPartiti
     is_exact = True
     for number, stretch in enumerate(_find_stretches(saved_position, source)):
         topic_id = stretch.start.topic_id
-        if not (stretch.has_records and (_is_continued(source, topic_id) or _revert_shifts(source, topic_id))):
+        if not (stretch.has_records and (_is_continued(source, topic_id) or _find_copy(source, topic_id))):
             continue
         start_offsets = _translate_offsets(source, stretch.start)
         end_offsets = _translate_offsets(source, stretch.end)
@@ -189,17 +189,23 @@ def _is_continued(source: ExportSource, topic_id: str) -> bool:
     return continuation is not None and continuation.distance(topic_id) is not None
 
 
-def _revert_shifts(source: ExportSource, topic_id: str) -> Sequence[int]:
-    """Return how much higher this topic's offsets are in the source, if that is a revert's copy of all its records."""
-    original = source.topic.row.swap.reverted_topic(topic_id)
-    return () if original is None or original.lineage_starts else original.shifts  # a recovery may have reused offsets
+def _find_copy(source: ExportSource, topic_id: str) -> tuple[str, Sequence[int]] | None:
+    """Return the ID of a revert's copy of this topic, and how much higher its offsets are.
+
+    Return None unless the source is that copy or a correction of it.
+    """
+    if (found := source.topic.row.find_copy(topic_id)) is None:
+        return None
+    copy_id, original = found
+    return None if original.lineage_starts else (copy_id, original.shifts)  # a recovery may have reused offsets
 
 
 def _translate_offsets(source: ExportSource, point: _TopicPoint) -> list[TranslatedPosition]:
     """Translate the end offsets of a possibly replaced topic into positions in the source's topic, by partition."""
-    if shifts := _revert_shifts(source, point.topic_id):
-        triples = itertools.zip_longest(point.end_offsets, shifts, source.position.ends, fillvalue=0)
-        return [TranslatedPosition(end + shift, True, True, end + shift) for end, shift, _ in triples]
+    if copy := _find_copy(source, point.topic_id):
+        copy_id, shifts = copy
+        pairs = itertools.zip_longest(point.end_offsets, shifts, fillvalue=0)
+        point = _TopicPoint(copy_id, [end + shift for end, shift in pairs])
     old_topic: TopicRow | str = point.topic_id
     if point.topic_id != source.position.topic_id:
         # If the old topic is unavailable, translate by its ID alone, which gives a less exact position.

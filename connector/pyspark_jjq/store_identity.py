@@ -19,8 +19,11 @@ def file_identity(path: str) -> tuple[str, int, int] | None:
 
 
 def store_identity(path: str) -> tuple[str, int, int] | None:
-    """Identify the store in a directory without opening it, to detect a replacement. Return None if there is none."""
-    return file_identity(os.path.join(path, "jjq.json"))
+    """Identify the store in a directory without opening it, to detect a replacement. Return None if there is none.
+
+    The catalog stands for the store, because `jjq.json` is replaced when the format is raised or a cold store is set.
+    """
+    return file_identity(os.path.join(path, "catalog.db"))
 
 
 def maintain_while_present(store: Store) -> None:

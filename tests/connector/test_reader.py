@@ -571,6 +571,17 @@ def test_store_in_a_read_only_directory_is_readable(store: jjq.Store) -> None:
 
 
 @pytest.mark.embedded
+def test_cached_store_stays_open_when_its_format_is_raised(tmp_path: Path) -> None:
+    path = tmp_path / "earlier"
+    jjq.open(path, maintenance=False).close()
+    identity = json.loads((path / "jjq.json").read_text())
+    (path / "jjq.json").write_text(json.dumps(identity | {"format": 1}))
+    cached_store = open_store(str(path))
+    cached_store.create_topic("t")
+    assert json.loads((path / "jjq.json").read_text())["format"] == identity["format"]
+    assert open_store(str(path)) is cached_store
+
+
 def test_recreated_directory_is_a_different_store(store: jjq.Store, tmp_path: Path) -> None:
     """Python workers outlive queries, so their cached store must be the current one."""
     store.create_topic("t").push(b"old")

@@ -71,7 +71,7 @@ def test_rebuild_matches_rows_from_before_reverts_of_the_source(store, is_change
 @pytest.mark.parametrize("is_lagging", [False, True])
 @pytest.mark.parametrize("mistake", ["delete", "load"])
 @pytest.mark.parametrize("undo", ["revert", "restore"])
-def test_pipe_that_ran_across_the_undone_write_needs_an_empty_target(store, undo, mistake, is_lagging):
+def test_pipe_that_ran_across_the_undone_write_is_refused(store, undo, mistake, is_lagging):
     piped(store, *VALUES)
     if is_lagging:
         store.pause_pipe("table")
@@ -86,10 +86,36 @@ def test_pipe_that_ran_across_the_undone_write_needs_an_empty_target(store, undo
     push(source, {"id": 5})
     with pytest.raises(jjq.InvalidArgument):
         store.create_pipe("orders", "table")
-    store.topic("table").empty()
-    store.create_pipe("orders", "table")
+    store.create_pipe("orders", "new_table")
     store.run_pipes()
-    assert column(store) == ([0, 1, 2, 3, 4, 5] if is_lagging else [0, 1, 2, 3, 5])
+    assert store.topic("new_table").read().read_all()["id"].to_pylist() == [0, 1, 2, 3, *[4] * is_lagging, 5]
+
+
+def test_pipe_is_refused_after_a_correction_of_the_reverted_source_and_continues_at_latest(store):
+    piped(store, *VALUES)
+    store.delete_rows("orders", "_offset = 1")
+    store.delete_pipe("table")
+    first_offset = store.revert_topic("orders").offsets()[0].start
+    store.delete_rows("orders", f"_offset = {first_offset}")
+    with pytest.raises(jjq.InvalidArgument):
+        store.create_pipe("orders", "table")
+    store.create_pipe("orders", "table", start="latest")
+    push(store.topic("orders"), {"id": 4})
+    store.run_pipes()
+    assert column(store) == [0, 1, 2, 3, 4]
+
+
+def test_pipe_reads_a_reverted_source_of_new_records_from_its_first_offsets(store):
+    piped(store, *VALUES)
+    store.delete_pipe("table")
+    replace_source(store, {"id": 4})
+    replace_source(store, {"id": -1})
+    source = store.revert_topic("orders")
+    with pytest.raises(jjq.InvalidArgument):
+        store.create_pipe("orders", "table")
+    store.create_pipe("orders", "table", start=source.resolve("earliest"))
+    store.run_pipes()
+    assert column(store) == [0, 1, 2, 3, 4]
 
 
 def test_position_from_before_a_reverted_correction_is_dropped_if_a_later_pipe_has_read_on(store):

@@ -174,10 +174,7 @@ class EnginePipes:
                     for partition, progress in self._catalog.deleted_pipe_positions(source.id, former_id).items():
                         end_offsets[partition] = max(progress.offset, end_offsets.get(partition, 0))
         if starts_over and _was_rolled_back(source) and source_end_offsets(self._context, target, source.name):
-            raise InvalidArgument(
-                f"topic {row.name!r} has rows from before {source.name!r} was restored or reverted, which this pipe would add again; "
-                f"empty {row.name!r} first"
-            )
+            raise _rolled_back_error(source.name, row.name, positions)
         problem = f"topic {row.name!r} already has rows from {source.name!r}, which this pipe would add again"
         _check_starts_after(positions, end_offsets, problem)
         return {}
@@ -349,8 +346,28 @@ def default_name(pipes: list[PipeRow], settings: PipeSettings) -> str:
 
 
 def _was_rolled_back(topic: Topic) -> bool:
-    versions = topic.versions(up_to=ANY_VERSION)
-    return any(version.operation in ("restore", "revert") and version.topic_id == topic.id for version in versions)
+    """Returns whether a restore or revert created the topic, or one that it continues."""
+    for version in topic.versions(up_to=ANY_VERSION):
+        if version.operation in ("restore", "revert") and topic.row.keeps_offsets_of(version.topic_id):
+            return True
+    return False
+
+
+def _rolled_back_error(source: str, target: str, positions: dict[int, LogPosition]) -> InvalidArgument:
+    start_offsets = {partition: offset for partition, (offset, _) in positions.items()}
+    flag_value = ",".join(f"{partition}={offset}" for partition, offset in start_offsets.items())
+    starts = [
+        (f"pass start={start_offsets}", "pass start='latest'"),
+        (f"add --start {flag_value}", "add --start latest"),
+        (f'set "start": {json.dumps(start_offsets)}', 'set "start": "latest"'),
+    ]
+    hints = [
+        f"if it has none of the source's records, {first_start}; if it has all of them, {last_start}; otherwise pipe "
+        "into a new topic"
+        for first_start, last_start in starts
+    ]
+    problem = f"topic {target!r} has rows from {source!r}, which was restored or reverted, so this pipe may repeat them"
+    return InvalidArgument(problem, hint=Hint(*hints))
 
 
 def _check_starts_after(positions: dict[int, LogPosition], end_offsets: dict[int, int], problem: str) -> None:

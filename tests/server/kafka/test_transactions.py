@@ -341,4 +341,4 @@ def test_round_trips_do_not_grow_with_partitions(shared, serve, monkeypatch):
                 trips(job.commit),
             ]
             fewest = list(map(min, fewest, found))
-        assert (len(broker.values(topic)), fewest) == (4 * width, [6, 7, 1, 10, 13])
+        assert (len(broker.values(topic)), fewest) == (4 * width, [5, 7, 1, 9, 13])

@@ -66,7 +66,6 @@ def read(topic, *positions):
 
 
 @pytest.mark.slow
-@pytest.mark.core
 def test_renumbered_topics_keep_their_offsets_from_now_on(released):
     store, saved = released
     assert stored(store) == [(0, 0), (1, 2), (2, 3), (3, 4), (4, 5)]

@@ -42,7 +42,6 @@ def format_of(database):
     return int(database.sql("SELECT format FROM jjq.store"))
 
 
-@pytest.mark.core
 def test_first_write_raises_the_format_and_fences_the_release(url, database):
     with open_in(V0_17, url) as (_, evaluate), jjq.open(url) as store:
         read_everything(store)

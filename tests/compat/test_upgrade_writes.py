@@ -20,7 +20,7 @@ from datetime import datetime
 from zoneinfo import ZoneInfo
 import jjq, pyarrow as pa
 
-with jjq.open(sys.argv[1], maintenance=False) as store:
+with jjq.open(sys.argv[1], data=sys.argv[2] or None, maintenance=False) as store:
     name = pa.field("name", pa.string(), metadata={"jjq.spark": '{"collation": "UTF8_LCASE"}'})
     store.create_topic("folded", schema=pa.schema([name]), key="name").push({"name": "Ann"})
     times = [datetime(2026, 3, 1, hour, 30, tzinfo=ZoneInfo("Europe/Berlin")) for hour in range(24)]
@@ -32,12 +32,13 @@ with jjq.open(sys.argv[1], maintenance=False) as store:
 
 @pytest.fixture(params=["directory", "shared"])
 def location(request, tmp_path):
-    yield tmp_path / "store" if request.param == "directory" else request.getfixturevalue("shared").url
+    yield tmp_path / "store" if request.param == "directory" else request.getfixturevalue("database").url
     close_stores()
 
 
-def test_released_store_takes_the_new_writes(location):
-    saved_point = V0_17.python("-c", WRITE, location)
+def test_released_store_takes_the_new_writes(location, tmp_path):
+    data_location = tmp_path / "data" if "://" in str(location) else ""
+    saved_point = V0_17.python("-c", WRITE, location, data_location)
     where = {"url" if "://" in str(location) else "path": location}
     times = [datetime(2026, 3, 2, hour, 30, tzinfo=ZoneInfo("Europe/Berlin")) for hour in range(24)]
     second_day = pa.record_batch({"ts": pa.array(times, pa.timestamp("us", "UTC"))})

@@ -4,14 +4,10 @@
 `BENCHMARKS` dict of functions that take a `Run` and return result rows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from tests.bench.run import Run
-    from tests.bench.table import Row
+lazy from tests.bench.run import Run
+lazy from tests.bench.table import Row
 
 Benchmark = Callable[["Run"], list["Row"]]
 

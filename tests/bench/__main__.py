@@ -1,7 +1,5 @@
 """`python -m tests.bench [NAME...]`: runs benchmarks, and prints and saves each result when it has it."""
 
-from __future__ import annotations
-
 import argparse
 import cProfile
 import json

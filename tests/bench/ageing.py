@@ -1,7 +1,5 @@
 """What grows as a store ages: each figure after 10 N steps, beside the same after N. The stores have default settings."""
 
-from __future__ import annotations
-
 import bisect
 import contextlib
 import random

@@ -3,8 +3,6 @@
 Each caller waits for its answer before its next call, and every write is synced.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """Change feeds: replays of ten times the history, their memory, and a live micro-batch against a lookup."""
 
-from __future__ import annotations
-
 import functools
 from pathlib import Path
 

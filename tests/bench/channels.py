@@ -1,7 +1,5 @@
 """Channel throughput against Redis Streams."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

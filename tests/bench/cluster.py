@@ -1,7 +1,5 @@
 """A shared store's costs: the requests for a gigabyte, and writes during a long database snapshot."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections.abc import Callable

@@ -4,8 +4,6 @@
 The proxy runs in this process, so timed work runs in child processes.
 """
 
-from __future__ import annotations
-
 import functools
 import json
 import os

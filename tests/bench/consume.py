@@ -1,7 +1,5 @@
 """Subscribers: the throughput of polls, and the cost of waiting."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

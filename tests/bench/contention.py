@@ -1,7 +1,5 @@
 """Waits for the catalog's lock, with several concurrent processes."""
 
-from __future__ import annotations
-
 import contextlib
 import multiprocessing
 import sqlite3

@@ -1,7 +1,5 @@
 """The decoders of pipes, in records per CPU second, against the libraries that they use."""
 
-from __future__ import annotations
-
 import io
 import json
 import tempfile

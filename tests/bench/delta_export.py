@@ -1,7 +1,5 @@
 """`jjq export --format delta`: the time and memory of a first export, and the lag of a follower."""
 
-from __future__ import annotations
-
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Corrections of a table, against the same ones with the `deltalake` package."""
 
-from __future__ import annotations
-
 import functools
 import importlib
 import sys

@@ -1,7 +1,5 @@
 """Broker CPU time to deliver one record to many waiting Flight subscribers, against a minimal Flight server."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

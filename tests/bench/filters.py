@@ -1,7 +1,5 @@
 """A selective read with `where`, against pyarrow's filtered read of Parquet."""
 
-from __future__ import annotations
-
 import numpy as np
 import pyarrow as pa
 from pyarrow import parquet

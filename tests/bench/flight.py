@@ -1,7 +1,5 @@
 """The Flight broker against a minimal Flight server, each in its own process."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

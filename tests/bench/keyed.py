@@ -1,7 +1,5 @@
 """The keyed topic that the benchmarks of tables and change feeds share."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Reads a keyed table by key, against PostgreSQL's primary key. A fifth of the keys have changed since the snapshot."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import random

@@ -1,7 +1,5 @@
 """Samples a process's anonymous memory (RssAnon), which excludes the page cache."""
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Single-process pushes of records and tables, compared with the raw disk."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator

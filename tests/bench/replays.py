@@ -1,7 +1,5 @@
 """The CPU time and peak memory of replays from large compressed batches, against batches of 4,096 rows."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -1,7 +1,5 @@
 """Settings and measurement helpers for one benchmark run."""
 
-from __future__ import annotations
-
 import contextlib
 import cProfile
 import os

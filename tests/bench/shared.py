@@ -1,7 +1,5 @@
 """A shared store compared with direct use of its PostgreSQL server."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

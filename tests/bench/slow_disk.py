@@ -4,8 +4,6 @@ The device is a loop device whose image is in memory, behind a FUSE file system 
 same rows into PostgreSQL on the same device. This needs root on Linux, bindfs and a C compiler.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

@@ -1,7 +1,5 @@
 """A Spark scan of an evicted topic, compared with a bare Python source that reads the same objects with pyarrow."""
 
-from __future__ import annotations
-
 from tests.bench.cold import Setup, build, with_bucket
 from tests.bench.run import Run
 from tests.bench.spark_limits import ObjectsSource

@@ -1,7 +1,5 @@
 """Spark's reads and streams with zstd and without. The disk is local and the bucket on loopback, so fewer bytes save little."""
 
-from __future__ import annotations
-
 import functools
 import json
 import statistics

@@ -4,8 +4,6 @@ A fifth of the keys have changed since the table was loaded, and 100 more change
 clicks have no customer. Every micro-batch's output is checked.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 import sys

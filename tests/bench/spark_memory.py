@@ -1,7 +1,5 @@
 """Anonymous memory (RssAnon) of Spark's processes with the SQL catalog."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

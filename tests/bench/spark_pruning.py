@@ -1,7 +1,5 @@
 """The CPU time of a stream that uses 2 of 24 columns, with pruning, with the option `columns`, and with neither."""
 
-from __future__ import annotations
-
 import numpy as np
 import pyarrow as pa
 

@@ -1,7 +1,5 @@
 """Repeated use of one DataFrame, with and without the adapter."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The session, topics and query helpers that the Spark benchmarks share."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

@@ -1,7 +1,5 @@
 """What a new Spark application pays before its first rows. All sides run on the Spark that Delta Lake needs."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json

@@ -1,7 +1,5 @@
 """`Store.sql` against DuckDB on Parquet, both with zstd, and the memory of an aggregate over ten times the rows."""
 
-from __future__ import annotations
-
 import functools
 import subprocess
 import time

@@ -1,7 +1,5 @@
 """Tables with snapshots: reads and lookups, after maintenance and 1% more changes."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json

@@ -3,8 +3,6 @@
 CPU time covers the workers, the producer and the servers. Redis syncs once a second, and so does jjq on a directory.
 """
 
-from __future__ import annotations
-
 import contextlib
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """The catalog's transaction guarantees."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

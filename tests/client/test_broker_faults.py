@@ -1,7 +1,5 @@
 """Clients recover from network faults without losing or duplicating acknowledged records."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -7,12 +7,10 @@ import json
 import os
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
+
+lazy from pyspark.sql import SparkSession
 
 from tests.compat.harness import run_python
-
-if TYPE_CHECKING:
-    from pyspark.sql import SparkSession
 
 TABLES = ("plain", "keyed")
 

@@ -2,8 +2,6 @@
 
 # ruff: noqa: F811 - fixtures are imported by their names
 
-from __future__ import annotations
-
 import itertools
 import threading
 from collections.abc import Callable

@@ -4,8 +4,6 @@ A file signals them to stop, because a multiprocessing Event stays locked if its
 logs events line by line to its own file, which survives SIGKILL.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import time

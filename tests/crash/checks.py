@@ -1,7 +1,5 @@
 """Snapshots of a store's contents as plain values, for comparison."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

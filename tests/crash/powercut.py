@@ -4,8 +4,6 @@ Killing a process does not test fsync, because the page cache survives. For a cu
 builds directories in which unsynced writes are missing, present, zeroed, or partly applied out of order.
 """
 
-from __future__ import annotations
-
 import random
 import sqlite3
 from dataclasses import dataclass, field

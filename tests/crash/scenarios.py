@@ -1,7 +1,5 @@
 """Operations for the crash tests to interrupt. Each prepares a store and changes it with one call."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """After a broker is killed, every acknowledged record is stored once and in order."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Callable, Iterator

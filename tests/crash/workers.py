@@ -3,8 +3,6 @@
 A writer reports to its parent after each call returns, so every reported record was acknowledged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import count
 from multiprocessing.connection import Connection

@@ -1,7 +1,5 @@
 """What writers and readers share: the store's addresses and the recording of calls."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

@@ -3,8 +3,6 @@
 Each excuse is named by its sentence on that page, so users hear of it. If a history fails, fix jjq rather than add one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """A history: the calls that clients made, when each began and ended, and what it wrote or saw."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The Kafka requests of the histories, for their one topic."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 

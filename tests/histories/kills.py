@@ -1,7 +1,5 @@
 """Kills writers, maintenance and the broker with SIGKILL during a history on a directory."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

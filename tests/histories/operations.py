@@ -4,8 +4,6 @@ Each writer appends only to its own days, and all of them correct one shared day
 pauses the other writers, or it would rarely succeed. Readers and maintenance never pause.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

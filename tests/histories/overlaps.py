@@ -1,7 +1,5 @@
 """Runs one client at a chosen step inside another's call, so that a race happens every time."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 import traceback

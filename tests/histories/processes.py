@@ -1,7 +1,5 @@
 """Processes that run functions for a history. They are forks of one interpreter, so the imports are paid for once."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import multiprocessing

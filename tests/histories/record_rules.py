@@ -3,8 +3,6 @@
 Each record that a client saw is compared with what was written, and with the first time that any client saw it.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from itertools import pairwise

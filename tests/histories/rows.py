@@ -1,7 +1,5 @@
 """The records of the histories: what writers put in them, and how each interface returns them."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime, timedelta

@@ -4,8 +4,6 @@ A read is right if any order of the overlapping writes explains it. A slow machi
 causes no false alarm. Whatever else a client notices needs a cell of that page's table, or an entry in `excuses.py`.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Iterator

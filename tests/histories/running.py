@@ -1,7 +1,5 @@
 """Runs histories: random ones in several processes, and scripted ones in this process."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import random

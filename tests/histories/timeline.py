@@ -4,8 +4,6 @@ A write takes effect at some moment between its start and its end, so overlappin
 a killed write may have no effect. A later read of the table settles what happened, and all reads after it must agree.
 """
 
-from __future__ import annotations
-
 import bisect
 import math
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The client that runs the functions in `operations.py`."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Two processes append to one active file in turn. Tests what each finds when it gets the lock."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Ctrl-C in a thread that pushes, waits or hands over to others leaves no thread waiting in any process."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import gc

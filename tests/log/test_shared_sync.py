@@ -1,7 +1,5 @@
 """When processes push to one partition concurrently, the lock holder writes the values of the waiting ones."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Nothing is lost or duplicated when one of several concurrent writer processes fails, dies, gives up or reads garbage."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

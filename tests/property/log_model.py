@@ -1,7 +1,5 @@
 """The reference model for the log state machine: the expected contents of a store as lists."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass, field
 from pathlib import Path

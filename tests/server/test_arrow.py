@@ -1,7 +1,5 @@
 """Untrusted Arrow input: false lengths, and buffers that expand when decompressed."""
 
-from __future__ import annotations
-
 import struct
 import tracemalloc
 from datetime import date, timedelta

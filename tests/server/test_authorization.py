@@ -1,7 +1,5 @@
 """Every operation with every kind of token, over HTTP and Flight. Permitted calls succeed, and all others are refused."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import io

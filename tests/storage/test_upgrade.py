@@ -1,7 +1,5 @@
 """Opening a store whose catalog was created by an older version of jjq."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import threading

@@ -1,7 +1,5 @@
 """Run `jjq serve` in another process on free ports, and kill it when the test ends."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import json

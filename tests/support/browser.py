@@ -1,7 +1,5 @@
 """A minimal WebDriver client for headless Chromium."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import re

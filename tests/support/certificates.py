@@ -1,7 +1,5 @@
 """Test certificates for a CA, a local server and a client, generated with openssl."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

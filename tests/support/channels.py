@@ -1,7 +1,5 @@
 """Fixtures and helpers for channel tests, including a manual clock."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 

@@ -4,8 +4,6 @@ All of jjq's disk access goes through `jjq.system.files` and the SQLite driver, 
 block. A SQLite transaction is treated as one atomic step.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

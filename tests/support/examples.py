@@ -1,7 +1,5 @@
 """Extract and run the code blocks of a documentation page."""
 
-from __future__ import annotations
-
 import ast
 import re
 import sys

@@ -1,7 +1,5 @@
 """An in-process HTTP server on a free port, and a client for server-sent events."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field

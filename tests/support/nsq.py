@@ -1,7 +1,5 @@
 """A minimal NSQ client that exposes frames, and an in-process broker for it. It shares no code with the server."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import socket

@@ -1,7 +1,5 @@
 """Fixtures and helpers for tests that add partitions to a topic."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The kinds of token, what each may do, and a broker to try them on."""
 
-from __future__ import annotations
-
 import contextlib
 from dataclasses import dataclass
 

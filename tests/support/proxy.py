@@ -1,7 +1,5 @@
 """A TCP proxy that simulates network faults by cutting or stalling connections."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

@@ -1,7 +1,5 @@
 """The fair lock: a waiter goes before a process that has just released the lock."""
 
-from __future__ import annotations
-
 import fcntl
 import inspect
 import os

@@ -4,8 +4,6 @@ Delta Lake needs a specific Spark version, so both sides run on that version in 
 benchmark is skipped if the artifacts cannot be downloaded.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import pickle

@@ -1,7 +1,5 @@
 """Everyday queries of a year's events, with jjq and Delta Lake in one bucket that has a latency and a bandwidth."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import statistics

@@ -3,8 +3,6 @@
 Nine in ten rows update scattered keys, and the others are new. The table is checked after each stream.
 """
 
-from __future__ import annotations
-
 import functools
 
 import numpy as np

@@ -3,8 +3,6 @@
 `python -m tests.bench.delta.pipes FILE` runs it with the pickled settings in FILE, and replaces them with the rows.
 """
 
-from __future__ import annotations
-
 import bisect
 import contextlib
 import functools

@@ -3,8 +3,6 @@
 Delta Lake's table is partitioned by day and has one file for each, so a reload rewrites no other rows.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from pathlib import Path
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Queries, upserts and streams that run on a topic and on a Delta table. Both sides must give the same result."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 import json

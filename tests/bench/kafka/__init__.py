@@ -5,8 +5,6 @@ that also owns the broker. A benchmark is skipped if the artifacts cannot be dow
 needs no Kafka: it compares two reads of one topic.
 """
 
-from __future__ import annotations
-
 import os
 import pickle
 import subprocess

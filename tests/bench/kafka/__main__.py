@@ -3,8 +3,6 @@
 `python -m tests.bench.kafka NAME DIRECTORY JARS RESULT [--quick]` writes the pickled rows to RESULT.
 """
 
-from __future__ import annotations
-
 import argparse
 import functools
 import pickle

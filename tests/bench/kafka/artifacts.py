@@ -1,7 +1,5 @@
 """Download and cache Kafka, its Spark connector and the matching Spark, using Maven and pip as configured."""
 
-from __future__ import annotations
-
 import functools
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """A single-node Kafka broker on a free local port."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

@@ -1,7 +1,5 @@
 """How long eight idempotent librdkafka producers wait for acknowledgements. `ingest_path` follows events to a table."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

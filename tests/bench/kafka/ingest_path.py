@@ -4,8 +4,6 @@ Producers, broker and Spark share the machine. Two cores starve the peer, which 
 `python -m tests.bench.kafka.ingest_path FILE` runs the comparison that FILE names, and replaces it with the rows.
 """
 
-from __future__ import annotations
-
 import bisect
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Latency from a producer, through a streaming filter and its sink, to a consumer."""
 
-from __future__ import annotations
-
 import statistics
 import time
 import uuid

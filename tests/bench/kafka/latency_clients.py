@@ -3,8 +3,6 @@
 `python -m tests.bench.kafka.latency_clients KIND ADDRESS TOPIC RATE` produces until its input is closed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import select

@@ -1,7 +1,5 @@
 """The cost of ten streams in one application: their memory, a small micro-batch, and waiting for records."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable

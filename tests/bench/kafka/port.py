@@ -1,7 +1,5 @@
 """jjq's Kafka port against Kafka, with the same unmodified clients, 12 partitions, acks=all and default settings."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

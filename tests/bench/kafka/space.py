@@ -1,7 +1,5 @@
 """The disk that JSON events take at rest: as a log in jjq and Kafka, and as a keyed table in jjq and Delta Lake."""
 
-from __future__ import annotations
-
 import itertools
 from pathlib import Path
 

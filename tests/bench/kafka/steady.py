@@ -4,8 +4,6 @@
 window, checks the table against what was sent, and ends with the ratios. It needs Linux.
 """
 
-from __future__ import annotations
-
 import argparse
 import array
 import contextlib

@@ -1,7 +1,5 @@
 """Rows per second for reads with and without a schema, and for writes."""
 
-from __future__ import annotations
-
 import datetime as dt
 import random
 from collections.abc import Callable

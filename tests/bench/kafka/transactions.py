@@ -3,8 +3,6 @@
 Each job has a broker and a store of its own. The counts of files and catalog rows are printed twenty times.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

@@ -1,7 +1,5 @@
 """A stream that keeps 1% of its rows: the `where` option against `.where()`."""
 
-from __future__ import annotations
-
 from pyspark.sql import DataFrame
 
 from tests.bench.kafka.throughput import PARTITIONS, SCHEMA, flights

@@ -3,8 +3,6 @@
 `python -m tests.bench.services SIDE` measures one side alone, for profiling.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The process with the producers and consumers of `services`. Each topic has two consumers, and both get every record."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

@@ -1,7 +1,5 @@
 """Delivery times at a rate that fills no queue, and the highest rate at which each broker keeps those times."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import statistics

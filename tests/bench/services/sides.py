@@ -1,7 +1,5 @@
 """The brokers that `services` compares, and how each is started."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil

@@ -1,7 +1,5 @@
 """What every reader does: keep a position, record each read, and start again after an error."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from typing import Any

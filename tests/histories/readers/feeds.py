@@ -1,7 +1,5 @@
 """Readers that keep a replica of a table from its changes."""
 
-from __future__ import annotations
-
 import http.client
 import time
 from datetime import UTC, datetime

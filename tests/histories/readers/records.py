@@ -1,7 +1,5 @@
 """Readers that hold a position in a topic's records."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Readers of a whole table, as it is or as it was."""
 
-from __future__ import annotations
-
 import json
 import re
 from datetime import UTC, datetime

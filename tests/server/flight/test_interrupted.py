@@ -1,7 +1,5 @@
 """Flight writes that are aborted by an interrupt or a lost connection."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

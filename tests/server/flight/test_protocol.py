@@ -1,7 +1,5 @@
 """The Flight server as other clients see it: plain pyarrow.flight and malformed input."""
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import json

@@ -1,7 +1,5 @@
 """The Flight server keeps a client's responses, so that a repeated request is executed once."""
 
-from __future__ import annotations
-
 import gc
 import threading
 import weakref

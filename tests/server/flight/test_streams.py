@@ -1,7 +1,5 @@
 """Flight write streams: the short form for single values, aborted writes, and limits."""
 
-from __future__ import annotations
-
 import hashlib
 import importlib
 import json

@@ -1,7 +1,5 @@
 """What each token may do on the Flight server."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

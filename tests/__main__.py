@@ -10,7 +10,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 COVERAGE = ROOT / "build" / "coverage"
-OTHER_TIERS = ("--fast", "--extended", "--rest", "--all", "--part", "--lf", "--last-failed")
+OTHER_TIERS = ("--fast", "--extended", "--all", "--part", "--lf", "--last-failed", "-m")
 
 
 def coverage_arguments(command: str, directory: Path) -> list[str]:

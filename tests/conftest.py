@@ -1,4 +1,4 @@
-"""Shared test setup: test order, the markers implied by directories, and Hypothesis settings."""
+"""Shared test setup: test order, temporary files and Hypothesis settings."""
 
 import gc
 import importlib.util
@@ -26,8 +26,6 @@ TESTS = Path(__file__).parent
 
 # These directories run after all others, so that a simple mistake shows before Spark starts.
 RUN_LAST = ("property", "crash", "spark")
-IMPLIED_MARKERS = {"crash": pytest.mark.crash, "spark": pytest.mark.spark}
-SERVER_FIXTURES = {"postgres", "minio", "azurite"}
 CONNECT_MODULES = ("grpc", "grpc_status", "zstandard")
 
 # Deadlines and limits on generation time are timing assertions, which fail on a busy machine and say nothing about the
@@ -51,10 +49,11 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def _configure_hypothesis() -> None:
-    scaled = settings(UNTIMED, max_examples=by_tier(fast=10, default=30, full=100))
-    settings.register_profile("dev", scaled, derandomize=by_tier(default=True, full=False))
-    settings.register_profile("ci", scaled, derandomize=True, print_blob=True)
-    settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE") or ("ci" if os.environ.get("CI") else "dev"))
+    # With --all, the examples follow --sample-seed.
+    examples = by_tier(default=20, full=100)
+    is_fixed = by_tier(default=True, full=False)
+    settings.register_profile("jjq", UNTIMED, max_examples=examples, derandomize=is_fixed, print_blob=True)
+    settings.load_profile("jjq")
 
 
 def _configure_temporary_directory(config: pytest.Config) -> None:
@@ -116,15 +115,12 @@ def _directory(item: pytest.Item) -> str:
     return parts[0] if len(parts) > 1 else ""
 
 
-# Runs first so that -m, which deselects in the same hook, sees the implied markers.
+# Runs first so that -m, which deselects in the same hook, sees the `crash` marker.
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
-        marker = IMPLIED_MARKERS.get(_directory(item))
-        if marker is not None:
-            item.add_marker(marker)
-        if SERVER_FIXTURES.intersection(item.fixturenames):
-            item.add_marker(pytest.mark.slow)
+        if _directory(item) == "crash":
+            item.add_marker(pytest.mark.crash)
         if item.get_closest_marker("connect") and not all(map(importlib.util.find_spec, CONNECT_MODULES)):
             item.add_marker(pytest.mark.skip(reason="needs Spark Connect: pip install 'pyspark[connect]'"))
 

@@ -47,9 +47,7 @@ jobs:
           cache: false
       - name: Every test, with a new seed
         if: env.NIGHTLY == 'true'
-        env:
-          HYPOTHESIS_PROFILE: dev # the ci profile ignores the seed
-        run: ./run test --all "--sample-seed=$GITHUB_RUN_ID" "--hypothesis-seed=$GITHUB_RUN_ID"
+        run: ./run test --all
       - uses: actions/upload-artifact@v7
         if: env.NIGHTLY == 'true' && !cancelled()
         with:

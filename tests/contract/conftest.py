@@ -1,8 +1,8 @@
 """Fixtures that run each contract test embedded, through a broker and on a shared store.
 
 A test marked `embedded` runs only embedded. One that takes the `directory` fixture does not run on a shared store.
-Without --all, only a sample of the tests runs on a shared store. Tests of reading also run on topics that are evicted
-to a bucket.
+Without --all, only a share of the tests runs through a broker or on a shared store. Tests of reading also run on
+topics that are evicted to a bucket.
 """
 
 import inspect

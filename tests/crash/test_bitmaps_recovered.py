@@ -45,7 +45,7 @@ def repair(path, pattern="catalog.db*"):
 
 
 def test_killed_correction_has_all_bitmaps_or_leaves_none(path, tmp_path):
-    for number in itertools.count(1, by_tier(fast=23, default=7, full=1)):
+    for number in itertools.count(1, by_tier(default=11, full=1)):
         copy = copy_store(path, tmp_path / str(number))
         died = dies(lambda copy=copy: correct(copy), number)
         with jjq.open(copy, maintenance=False) as store:

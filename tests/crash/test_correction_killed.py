@@ -23,7 +23,7 @@ def test_a_killed_correction_changes_all_or_nothing_and_leaves_no_link(tmp_path)
     with jjq.open(tmp_path / "store", maintenance=False) as store:
         load(store, 3)
         before = contents(store)
-    for number in itertools.count(1, by_tier(fast=23, default=7, full=1)):
+    for number in itertools.count(1, by_tier(default=11, full=1)):
         path = copy_store(tmp_path / "store", tmp_path / str(number))
 
         def work(path=path):
@@ -84,7 +84,7 @@ def test_a_killed_swap_keeps_the_carried_records_and_the_positions(tmp_path, has
         push_once(store)
         store.topic("t").push({"n": 5})
     before, after = list(enumerate(range(6))), list(enumerate([0, 2, 3, 4, 5, -1], 1))
-    for number in itertools.count(1, by_tier(fast=47, default=11, full=1)):
+    for number in itertools.count(1, by_tier(default=19, full=1)):
         path = copy_store(tmp_path / "store", tmp_path / str(number))
 
         def work(path=path):

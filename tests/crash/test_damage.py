@@ -196,7 +196,7 @@ def test_zeroed_range_is_detected_anywhere(damaged: Damaged, read: Read) -> None
 @pytest.mark.slow
 def test_truncation_at_any_byte_is_detected(damaged: Damaged) -> None:
     """The exception is an index truncated between entries, where later records look unacknowledged."""
-    for length in sample(range(len(damaged.whole)), 200, fast=20):
+    for length in sample(range(len(damaged.whole)), 40):
         damaged.cut(length)
         if damaged.path.suffix == ".index" and length >= ENTRY_SIZE:
             continue

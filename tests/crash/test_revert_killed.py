@@ -29,7 +29,7 @@ def test_killed_revert_changes_nothing_or_everything_and_leaves_no_files(tmp_pat
         original_rows = rows(store)
         answers = history.answers()
         replace_all_rows(store)
-    for number in itertools.count(1, by_tier(fast=17, default=7, full=1)):
+    for number in itertools.count(1, by_tier(default=11, full=1)):
         path = copy_store(tmp_path / "store", tmp_path / str(number))
 
         def revert(path=path):

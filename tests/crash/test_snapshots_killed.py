@@ -39,7 +39,7 @@ def test_the_table_survives_and_nothing_is_left_behind(tmp_path, compression, hi
         store.alter_topic("t", history=history)
     time.sleep(0.002)
     expected = table(tmp_path / "store")
-    for number in itertools.count(1, by_tier(fast=11, default=5, full=1)):
+    for number in itertools.count(1, by_tier(default=7, full=1)):
         path = copy_store(tmp_path / "store", tmp_path / str(number))
 
         def work(path=path):

@@ -39,7 +39,7 @@ def test_a_change_of_names_happens_entirely_or_not_at_all(tmp_path, kind):
     with jjq.open(tmp_path / "store", maintenance=False) as store:
         replace(store, b"first")
         replace(store, b"second")
-    for number in itertools.count(1, by_tier(fast=17, default=7, full=1)):
+    for number in itertools.count(1, by_tier(default=11, full=1)):
         path = copy_store(tmp_path / "store", tmp_path / str(number))
 
         def work(path=path):

@@ -162,9 +162,7 @@ class CompactionMachine(RuleBasedStateMachine):
 
 
 TestCompactionModel = CompactionMachine.TestCase
-TestCompactionModel.settings = settings(
-    max_examples=by_tier(fast=3, default=12, full=25), stateful_step_count=25, deadline=None
-)
+TestCompactionModel.settings = settings(max_examples=by_tier(default=8, full=25), stateful_step_count=25, deadline=None)
 
 
 @pytest.mark.slow

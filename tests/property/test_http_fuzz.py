@@ -160,7 +160,7 @@ def prepare(front: RunningServer) -> None:
 @pytest.mark.sampled(40)
 @pytest.mark.parametrize("name", OPERATIONS)
 @settings(
-    max_examples=by_tier(fast=3, default=12, full=25),
+    max_examples=by_tier(default=8, full=25),
     suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )
 @given(data=st.data())

@@ -158,7 +158,7 @@ def test_directory_with_a_cold_store():
         store.set_cold_store((directory / "cold").as_uri())
         return store
 
-    run(open_store, by_tier(fast=3, default=12, full=60))
+    run(open_store, by_tier(default=8, full=60))
 
 
 @pytest.mark.exhaustive

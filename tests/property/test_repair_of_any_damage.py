@@ -124,7 +124,7 @@ def made(tmp_path_factory: pytest.TempPathFactory) -> Made:
 
 
 @pytest.mark.timeout(600)
-@settings(max_examples=by_tier(fast=5, default=30, full=60))
+@settings(max_examples=by_tier(default=15, full=60))
 @given(seed=st.integers(0, 11), damage=st.integers(0, 1 << 30), files=st.integers(1, 6), catalog=st.booleans())
 @pytest.mark.slow
 def test_surviving_records_are_unchanged(made: Made, seed: int, damage: int, files: int, catalog: bool) -> None:

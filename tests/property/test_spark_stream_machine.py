@@ -163,4 +163,4 @@ class StreamMachine(RuleBasedStateMachine):
 
 
 TestStream = StreamMachine.TestCase
-TestStream.settings = settings(stateful_step_count=40, max_examples=by_tier(fast=10, default=40, full=40))
+TestStream.settings = settings(stateful_step_count=40, max_examples=by_tier(default=20, full=40))

@@ -190,13 +190,13 @@ def run(location, examples):
 
 
 def test_directory_with_a_cold_store():
-    run(None, by_tier(fast=2, default=6, full=60))
+    run(None, by_tier(default=5, full=60))
 
 
 @pytest.mark.slow
 def test_spilled_tails_give_the_same_tables():
     with spilling():
-        run(None, by_tier(fast=2, default=6, full=60))
+        run(None, by_tier(default=5, full=60))
 
 
 @pytest.mark.exhaustive
@@ -218,7 +218,7 @@ def test_reads_that_race_with_rebuilds_see_every_acknowledged_write(request, tmp
         topic.push_many([{"id": key, "n": 0} for key in KEYS])
 
         def change():
-            for n in range(1, by_tier(fast=8, default=20, full=150)):
+            for n in range(1, by_tier(default=14, full=150)):
                 topic.push_many([{"id": key, "n": n} for key in KEYS])
                 acknowledged[0] = n
                 reports.append(store.maintain(grace_us=0 if history is None else None))

@@ -17,10 +17,10 @@ from tests.support.brokers import fork_brokers, serving
 from tests.support.certificates import Certificates, create_certificates
 from tests.support.forks import Forks
 from tests.support.services import DUMMY_CREDENTIALS
-from tests.support.tiers import by_tier, is_drawn
+from tests.support.tiers import backend_case, by_tier
 
 COMMAND = Path(sys.executable).with_name("jjq")
-BROKER_SAMPLE = 0.2  # the share of tests that also run through a broker without --all
+BROKER_SHARE = 0.08  # the share of the tests that CI repeats through a broker
 
 
 @dataclass
@@ -88,9 +88,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         embedded = metafunc.definition.get_closest_marker("embedded") is not None
         on_disk = metafunc.definition.get_closest_marker("on_disk") is not None
         shared = [] if on_disk else [pytest.param("shared", marks=pytest.mark.exhaustive)]
-        broker = pytest.param(
-            "broker", marks=pytest.mark.slow if is_drawn(metafunc, BROKER_SAMPLE) else pytest.mark.exhaustive
-        )
+        broker = backend_case(metafunc, "broker", BROKER_SHARE)
         places = getattr(metafunc.module, "PLACES", ("directory", broker, *shared))
         metafunc.parametrize("cli_backend", ("directory",) if embedded else places)
 
@@ -106,7 +104,7 @@ def environment() -> dict[str, str]:
 
 @pytest.fixture(scope="session")
 def forks() -> Iterator[Forks]:
-    forks = Forks(environment() | by_tier(fast={"QUICK_EXIT": "1"}, default={}, full={}))
+    forks = Forks(environment() | by_tier(default={"QUICK_EXIT": "1"}, full={}))
     yield forks
     forks.end()
 

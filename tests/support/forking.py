@@ -2,7 +2,7 @@
 
 A request arrives on the stdin socket as a line of JSON with three file descriptors. The server replies with the
 child's PID and then its exit code. The child exits like the real command, so exit handlers run.
-With QUICK_EXIT, which the quick tiers set, it skips the rest of the interpreter's shutdown.
+With QUICK_EXIT, which every tier but `--all` sets, it skips the rest of the interpreter's shutdown.
 """
 
 import atexit

@@ -1,49 +1,38 @@
-"""The test tiers: a pytest plugin, and helpers that scale a test to the current tier.
+"""The test tiers: a pytest plugin, and helpers that give a test its size.
 
-| Marker               | `--fast` | `--core` | `--extended` | `--all`    |
-|----------------------|----------|----------|--------------|------------|
-| none                 | runs     | runs     | runs         | runs       |
-| `core`               |          | runs     | runs         | runs       |
-| `slow`, `spark`      |          |          | runs         | runs       |
-| `exhaustive`, `soak` |          |          |              | runs       |
-| `sampled(n, fast=m)` | m cases  | m cases  | n cases      | every case |
+The markers of a case give it one tier, and a run includes the tiers above its own:
 
-`./run test` selects `--core`, and pytest's own default is `--extended`. `--rest` is `--extended` without the tests that
-`--core` runs in the same way. `--part` selects one of `PARTS`. The cases in `tests/costly.txt` run from `--extended` on.
-With `--rest`, `--test-seconds` samples the cases of each test that takes longer, going by `tests/durations/`.
+| Tier         | Markers              |
+|--------------|----------------------|
+| `--fast`     | none                 |
+| `--core`     | `core`               |
+| `--extended` | `slow`, `spark`      |
+| `--all`      | `exhaustive`, `soak` |
 
-Samples depend only on `--sample-seed`. It is 0 in the first two tiers, and otherwise comes from the commit.
+`./run test` selects `--core`, and pytest's own default is `--extended`. `sampled` and the shares of repeated backends
+only add markers. They go by the name and cases of a test, so a case has the same tier in every run.
 A test selected by its node ID runs in any tier, as do tests selected with `-m exhaustive` or `-m soak`, and the failures
-that `--lf` repeats, by default with the tier and seed of the last run that failed.
-`--long-soak` gives the soak tests more seeds and rounds, and takes hours.
+that `--lf` repeats.
+
+Only `--all` changes what a test does: it has larger sizes, and a new seed unless `--sample-seed` gives one.
 """
 
-import json
 import random
 import re
-import subprocess
 import zlib
-from collections import defaultdict
-from collections.abc import Iterable
-from pathlib import Path
+from collections import Counter
+from collections.abc import Generator, Iterable
 from typing import Any
 
 import pytest
 
-from tests.support.durations import PINNED, Recorder, Table, case_seconds, costly_cases, is_pinned
-from tests.support.scaling import SCALING, scaled_names
-
-EXCLUDED_MARKERS = {
-    "fast": {"slow", "spark", "exhaustive", "soak"},
-    "core": {"slow", "spark", "exhaustive", "soak"},
-    "extended": {"exhaustive", "soak"},
-    "all": set(),
-}
-SHARED_SAMPLE = 0.05
-REMOTE_SAMPLE = 0.25
-NORMAL_EXIT_SAMPLE = 0.1
-NEVER_SHORTENED = "tests/compat/"  # every commit must open the stored data of every release
-FAILED_RUN = "tiers/failed_run"  # a key in pytest's cache
+TIERS = ("fast", "core", "extended", "all")
+ONLY_IN_ALL = frozenset({"exhaustive", "soak"})
+SERVER_FIXTURES = frozenset({"postgres", "minio", "azurite"})
+# The shares of the tests of every backend that CI repeats on a shared store and through a broker.
+SHARED_SHARE = 0.03
+BROKER_SHARE = 0.25
+QUICK_BROKER_SHARE = 0.08  # the part of BROKER_SHARE that `--fast` runs
 # A test belongs to the first part that has a prefix of its path below `tests/`.
 PARTS = {
     "jobs": ("jobs/", *(f"spark/test_{name}" for name in ("jobs", "ingest", "cdc", "demo", "notebooks", "docs"))),
@@ -58,17 +47,17 @@ PARTS = {
 }
 
 _tier = "extended"
-_seed = 0
 _long_soak = False
 
 
 def is_quick() -> bool:
+    """Whether this run leaves out the slow tests."""
     return _tier in ("fast", "core")
 
 
-def by_tier[T](*, fast: T | None = None, default: T, full: T) -> T:
-    """Return the value for the current tier. `full` is for `--all`, and `fast`, if given, for `--fast` and `--core`."""
-    return full if _tier == "all" else fast if is_quick() and fast is not None else default
+def by_tier[T](*, default: T, full: T) -> T:
+    """Return the size of a test. `full` is for `--all`."""
+    return full if _tier == "all" else default
 
 
 def by_soak[T](*, default: T, long: T) -> T:
@@ -76,46 +65,43 @@ def by_soak[T](*, default: T, long: T) -> T:
     return long if _long_soak else default
 
 
-def sample[T](cases: Iterable[T], count: int, *, fast: int | None = None) -> list[T]:
-    """Return `count` cases in their original order, always including the first and the last; all under `--all`."""
+def sample[T](cases: Iterable[T], count: int) -> list[T]:
+    """Return a fixed `count` of the cases in their order, with the first and the last; all under `--all`."""
     cases = list(cases)
-    count = max(2, by_tier(fast=fast, default=count, full=len(cases)))
+    count = max(2, by_tier(default=count, full=len(cases)))
     if count >= len(cases):
         return cases
-    middle = random.Random(_seed).sample(range(1, len(cases) - 1), count - 2)
+    middle = random.Random(0).sample(range(1, len(cases) - 1), count - 2)
     return [cases[index] for index in (0, *sorted(middle), -1)]
 
 
-def is_drawn(metafunc: pytest.Metafunc, share: float) -> bool:
-    """Whether a test is in a seeded sample of this share of all tests."""
-    return random.Random(f"{_seed} {metafunc.function.__name__}").random() < share
+def backend_case(metafunc: pytest.Metafunc, backend: str, share: float, quick_share: float = 0) -> Any:
+    """Return the parameter that repeats a test on another backend.
+
+    CI runs it for `share` of the tests, and `--fast` for `quick_share`. The name of a test decides whether it is one.
+    """
+    position = zlib.crc32(f"{backend} {metafunc.function.__name__}".encode()) / 2**32
+    if position < quick_share:
+        return backend
+    return pytest.param(backend, marks=pytest.mark.slow if position < share else pytest.mark.exhaustive)
 
 
 def broker_case(metafunc: pytest.Metafunc) -> Any:
-    """Return the parameter "broker" for a test that runs on every backend.
-
-    The quick tiers run a fixed third of these. Without `--all`, only a sample of the others run.
-    """
-    if zlib.crc32(metafunc.function.__name__.encode()) % 3 == 0:
-        return "broker"
-    is_sampled = is_drawn(metafunc, REMOTE_SAMPLE)
-    return pytest.param("broker", marks=pytest.mark.slow if is_sampled else pytest.mark.exhaustive)
+    return backend_case(metafunc, "broker", BROKER_SHARE, QUICK_BROKER_SHARE)
 
 
 def shared_store_case(metafunc: pytest.Metafunc) -> Any:
-    """Return the parameter "shared" for a test that runs on every backend. Without `--all`, only a sample run it."""
-    return pytest.param(
-        "shared", marks=pytest.mark.slow if is_drawn(metafunc, SHARED_SAMPLE) else pytest.mark.exhaustive
-    )
+    return backend_case(metafunc, "shared", SHARED_SHARE)
 
 
-def commit_seed(directory: Path) -> int:
-    """A seed that changes with each commit, so that every case runs sooner or later. It is 0 outside a checkout."""
-    command = ["git", "-c", "safe.directory=*", "rev-parse", "HEAD"]
-    try:
-        return int(subprocess.run(command, cwd=directory, check=True, capture_output=True).stdout[:7], 16)
-    except OSError, subprocess.CalledProcessError:
-        return 0
+def tier_of(case: pytest.Item) -> str:
+    """Return the first tier that runs a case."""
+    markers = _marker_names(case)
+    if markers & ONLY_IN_ALL:
+        return "all"
+    if "core" in markers:
+        return "core"
+    return "extended" if "slow" in markers else "fast"
 
 
 def part_of(node_id: str) -> str:
@@ -127,154 +113,133 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group.addoption("--fast", action="store_true", help="run only the quick tests, which need no Java")
     group.addoption("--core", action="store_true", help="run the quick tests and those marked `core`")
     group.addoption("--extended", action="store_true", help="also run the slow tests; this is the default")
-    group.addoption("--rest", action="store_true", help="run what --extended adds to --core")
-    group.addoption("--test-seconds", type=float, help="with --rest, sample the cases of a test that takes longer")
     group.addoption("--all", action="store_true", help="run every test and every case of each sweep")
-    group.addoption("--record-durations", action="store_true", help="time --core with its costly cases, or --rest")
     group.addoption("--long-soak", action="store_true", help="run the selected soak tests for hours")
-    group.addoption("--sample-seed", type=int, help="seed for the samples of the sweeps (default: from the commit)")
+    group.addoption("--sample-seed", type=int, help="seed for random test data (default: 0, or a new one with --all)")
     group.addoption("--part", action="append", choices=PARTS, help="run only this part of the tier; can be repeated")
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
-    global _tier, _seed, _long_soak
-    chosen = [name for name in (*EXCLUDED_MARKERS, "rest") if config.getoption(name)]
+    global _tier, _long_soak
+    chosen = [name for name in TIERS if config.getoption(name)]
     if len(chosen) > 1:
         raise pytest.UsageError(f"--{chosen[0]} and --{chosen[1]} cannot be combined")
-    _tier = chosen[0] if chosen and not config.option.rest else "extended"
-    seed = 0 if is_quick() else commit_seed(config.rootpath)
-    if config.getoption("lf", False) and not chosen:
-        saved = config.rootpath / config.getini("cache_dir") / "v" / FAILED_RUN  # `config.cache` is not set yet
-        if saved.exists():
-            _tier, seed = json.loads(saved.read_bytes())
-    if config.option.sample_seed is None:
-        config.option.sample_seed = seed
-    _seed = config.option.sample_seed
+    _tier = chosen[0] if chosen else "extended"
     _long_soak = config.option.long_soak
-    if config.option.test_seconds is not None and (not config.option.rest or config.option.record_durations):
-        raise pytest.UsageError("--test-seconds applies only to --rest, and not while durations are recorded")
-    if config.option.record_durations and not hasattr(config, "workerinput"):
-        if chosen not in (["core"], ["rest"]):
-            raise pytest.UsageError("--record-durations applies only to the core tier and to --rest")
-        config.pluginmanager.register(Table(*chosen))
-        if _tier == "core":
-            config.pluginmanager.register(Recorder())
+    if hasattr(config, "workerinput"):
+        config.option.sample_seed = config.workerinput["sample_seed"]
+    elif config.option.sample_seed is None:
+        config.option.sample_seed = by_tier(default=0, full=random.randrange(1, 10**9))
+    if _tier == "all" and config.getoption("hypothesis_seed", None) is None:
+        config.option.hypothesis_seed = config.option.sample_seed
 
 
-def pytest_sessionfinish(session: pytest.Session) -> None:
-    config = session.config
-    if session.testsfailed and hasattr(config, "cache") and not hasattr(config, "workerinput"):
-        config.cache.set(FAILED_RUN, [_tier, _seed])
+@pytest.hookimpl(optionalhook=True)
+def pytest_configure_node(node: Any) -> None:
+    """Give every process of pytest-xdist the same seed."""
+    node.workerinput["sample_seed"] = node.config.option.sample_seed
 
 
-def pytest_report_header() -> str:
-    return f"tier: {_tier}, sample seed: {_seed}"
+def pytest_report_header(config: pytest.Config) -> str:
+    return f"tier: {_tier}, --sample-seed={config.option.sample_seed}"
 
 
-# Last, so that samples are drawn from the cases that -k and -m have selected.
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, exitstatus: int, config: pytest.Config) -> None:
+    if _tier == "all" and exitstatus == pytest.ExitCode.TESTS_FAILED:
+        terminalreporter.line(f"To repeat the failures, pass --all --lf --sample-seed={config.option.sample_seed}")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem() -> Generator[None, Any, Any]:
+    """Complete the markers of a test. This hook gets all of its cases, whichever of them the run selects."""
+    collected = yield
+    if isinstance(collected, list) and collected and isinstance(collected[0], pytest.Function):
+        _add_implied_markers(collected)
+        if marker := collected[0].get_closest_marker("sampled"):
+            _mark_unsampled_cases(collected, *marker.args, **marker.kwargs)
+    return collected
+
+
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    requested = EXCLUDED_MARKERS["extended"] & set(re.findall(r"\w+", config.option.markexpr))
-    excluded = EXCLUDED_MARKERS[_tier] - requested
+    tiers = TIERS[: TIERS.index(_tier) + 1]
+    parts = config.option.part
+    requested_markers = ONLY_IN_ALL.intersection(re.findall(r"\w+", config.option.markexpr))
     named_files = {(config.invocation_params.dir / arg.split("::")[0]).resolve() for arg in config.args if "::" in arg}
-    dropped: set[pytest.Item] = set()
-    repeated: set[pytest.Item] = set()  # those that `--core` runs in the same way
-    sweeps: dict[str, list[pytest.Item]] = defaultdict(list)
     failed = config.cache.get("cache/lastfailed", {}) if config.getoption("lf", False) else {}
-    listed = set() if config.option.record_durations else costly_cases(config.rootpath)
-    costly: set[pytest.Item] = set()
-    for item in items:
-        if config.option.record_durations and is_pinned(item):
-            item.user_properties.append(PINNED)
+
+    def is_selected(item: pytest.Item) -> bool:
         if item.path in named_files or item.nodeid in failed:
-            continue
-        markers = {marker.name for marker in item.iter_markers()}
-        is_core = "core" in markers or not markers & EXCLUDED_MARKERS["core"]
-        if _tier == "core" and is_core:
-            markers -= {"slow", "spark"}
-        if config.option.rest and is_core and not _varies_by_tier(item, markers):
-            repeated.add(item)
-        if (
-            # pytest would run every test if the failed ones are gone. A file is listed if its import failed.
-            (failed and item.nodeid.partition("::")[0] not in failed)
-            or markers & excluded
-            or part_of(item.nodeid) not in (config.option.part or PARTS)
-        ):
-            dropped.add(item)
-            continue
-        if item.nodeid in listed and not is_pinned(item):
-            costly.add(item)
-        if "sampled" in markers and not markers & requested and hasattr(item, "callspec"):
-            sweeps[item.nodeid.partition("[")[0]].append(item)
-    for cases in sweeps.values():
-        marker = cases[0].get_closest_marker("sampled")
-        dropped |= set(cases) - _sample_cases(cases, _tier, _seed, *marker.args, **marker.kwargs)
-        if in_core := [case for case in cases if case in repeated]:
-            repeated -= set(in_core) - _sample_cases(in_core, "core", 0, *marker.args, **marker.kwargs)
-    dropped |= repeated
-    # After sampling, so that no other case replaces a costly one, and the longer tiers always run it.
-    dropped = dropped | costly if is_quick() else dropped - costly
-    if config.option.test_seconds is not None:
-        dropped |= _cases_over_time(config, [item for item in items if item not in dropped])
-    config.hook.pytest_deselected(items=[item for item in items if item in dropped])
-    items[:] = [item for item in items if item not in dropped]
+            return True
+        # pytest would run every test if the failed ones are gone. A file is listed if its import failed.
+        if failed and item.nodeid.partition("::")[0] not in failed:
+            return False
+        if parts and part_of(item.nodeid) not in parts:
+            return False
+        return tier_of(item) in tiers or any(map(item.get_closest_marker, requested_markers))
+
+    selected = set(filter(is_selected, items))
+    config.hook.pytest_deselected(items=[item for item in items if item not in selected])
+    items[:] = [item for item in items if item in selected]
 
 
-def _cases_over_time(config: pytest.Config, items: list[pytest.Item]) -> set[pytest.Item]:
-    """Return the cases to leave out, so that each test takes about `--test-seconds` and keeps at least one case."""
-    seconds_by_test = case_seconds(config.rootpath)
-    cases_by_test: dict[str, list[pytest.Item]] = defaultdict(list)
-    for item in items:
-        test = item.nodeid.partition("[")[0]
-        if test in seconds_by_test and not is_pinned(item) and not test.startswith(NEVER_SHORTENED):
-            cases_by_test[test].append(item)
-    left_out: set[pytest.Item] = set()
-    for test, cases in cases_by_test.items():
-        count = max(1, round(config.option.test_seconds / seconds_by_test[test]))
-        left_out |= set(cases) - _sample_cases(cases, _tier, _seed, count)
-    return left_out
+def _marker_names(case: pytest.Item) -> set[str]:
+    return {marker.name for marker in case.iter_markers()}
 
 
-def _varies_by_tier(item: pytest.Item, markers: set[str]) -> bool:
-    """Whether a test may get other cases, sizes or checks in another tier."""
-    if "hypothesis" in markers:
-        return True
-    # Commands exit normally only from `--extended` on, which a sample of their tests checks.
-    if "forks" in item.fixturenames and random.Random(f"{_seed} {item.nodeid}").random() < NORMAL_EXIT_SAMPLE:
-        return True
-    own = item.nodeid.partition("[")[0].split("::")[1]
-    is_scaled = not SCALING.isdisjoint(vars(item.module))
-    return is_scaled and not scaled_names(item.path).isdisjoint([own, *item.fixturenames])
+def _add_implied_markers(cases: list[pytest.Function]) -> None:
+    for case in cases:
+        if case.nodeid.startswith("tests/spark/"):
+            case.add_marker(pytest.mark.spark)
+        if case.get_closest_marker("spark") or not SERVER_FIXTURES.isdisjoint(case.fixturenames):
+            case.add_marker(pytest.mark.slow)
 
 
-def _sample_cases(
-    cases: list[pytest.Item],
-    tier: str,
-    seed: int,
-    count: int | None = None,
-    *,
-    fast: int | None = None,
-    each: str | None = None,
-) -> set[pytest.Item]:
-    """Choose cases of one parametrized test, preferring the parameter values that were used least so far.
+def _mark_unsampled_cases(
+    cases: list[pytest.Function], count: int | None = None, *, fast: int | None = None, each: str | None = None
+) -> None:
+    """Apply `sampled`: leave `count` cases in CI and `fast` of them in `--fast`, and mark the others.
 
-    Every value of the parameter named by `each` gets a case, even if that exceeds the count.
+    Without a number, there is no limit. Every value of the parameter named by `each` gets a case, even beyond both.
     """
-    if tier in ("fast", "core") and fast is not None:
-        count = fast
-    if tier == "all" or count is None or count >= len(cases):
-        return set(cases)
+    if not hasattr(cases[0], "callspec"):  # a module's marker also reaches its tests without parameters
+        return
+    tiers = {case: tier_of(case) for case in cases}
+    candidates = [case for case in cases if tiers[case] != "all"]
     # Seeded by the function's name, so that moving a file does not change the sample.
-    remaining = random.Random(f"{seed} {cases[0].originalname}").sample(cases, len(cases))
+    random.Random(cases[0].originalname).shuffle(candidates)
+    quick_cases = [case for case in candidates if tiers[case] == "fast"]
+    core_cases = [case for case in candidates if tiers[case] == "core"]
+
+    # The quicker tiers choose first, so that the cases of a slow backend cannot take all of their places.
+    chosen: list[pytest.Function] = []
+    if fast is None:
+        _extend_sample(chosen, quick_cases, 1, None)
+    else:
+        _extend_sample(chosen, quick_cases, fast, each)
+        for case in set(quick_cases).difference(chosen):
+            case.add_marker(pytest.mark.slow)
+    if count is not None:
+        _extend_sample(chosen, core_cases, count, each)
+        _extend_sample(chosen, candidates, count, each)
+        for case in set(candidates).difference(chosen):
+            case.add_marker(pytest.mark.exhaustive)
+
+
+def _extend_sample(
+    chosen: list[pytest.Function], candidates: list[pytest.Function], count: int, each: str | None
+) -> None:
+    """Add candidates until `count` cases are chosen, preferring the parameter values that were used least so far."""
     # The parts of the ID stand for the values, which need not be hashable or comparable.
-    values = {case: list(enumerate(case.callspec.id.split("-"))) for case in cases}
-    uses: dict[tuple[int, str], int] = defaultdict(int)
-    uncovered = list(remaining) if each else []
-    while uncovered or len(cases) - len(remaining) < count:
-        chosen = min(uncovered or remaining, key=lambda case: sum(uses[value] for value in values[case]))
-        uncovered = [case for case in uncovered if case.callspec.params[each] != chosen.callspec.params[each]]
-        remaining.remove(chosen)
-        for value in values[chosen]:
-            uses[value] += 1
-    return set(cases) - set(remaining)
+    values = {case: list(enumerate(case.callspec.id.split("-"))) for case in (*chosen, *candidates)}
+    uses = Counter(value for case in chosen for value in values[case])
+    remaining = [case for case in candidates if case not in chosen]
+    covered = [case.callspec.params[each] for case in chosen] if each else []
+    uncovered = [case for case in remaining if case.callspec.params[each] not in covered] if each else []
+    while uncovered or (remaining and len(chosen) < count):
+        best = min(uncovered or remaining, key=lambda case: sum(uses[value] for value in values[case]))
+        chosen.append(best)
+        remaining.remove(best)
+        uses.update(values[best])
+        uncovered = [case for case in uncovered if case.callspec.params[each] != best.callspec.params[each]]

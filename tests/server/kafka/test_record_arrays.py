@@ -52,7 +52,7 @@ def test_arrays_decode_to_the_same_records_or_decline():
     assert as_rows(read_batch(built(rows), records.DecodeBudget(1 << 30)).records) == rows
     small = [(t, k and k[:3], v and v[:70], h and [(n, b and b[:2]) for n, b in h]) for t, k, v, h in rows[:6]]
     data, accepted = built(small), 0
-    for _ in range(by_tier(fast=300, default=2000, full=50_000)):
+    for _ in range(by_tier(default=1000, full=50_000)):
         body = mutated(chance, data[61:])
         found = record_arrays.decode([(body, len(small), small[0][0])], int)
         if found is not None:

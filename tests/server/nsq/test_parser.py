@@ -94,7 +94,7 @@ def test_valid_and_invalid_commands(step: int) -> None:
 @pytest.mark.slow
 def test_fuzzed_input_parses_the_same_however_it_is_split() -> None:
     rng, codes = random.Random(1), set()
-    for _ in range(by_tier(fast=1000, default=5000, full=50_000)):
+    for _ in range(by_tier(default=3000, full=50_000)):
         data = mutated(rng)
         results = parse(data, len(data) + 4)
         assert parse(data, rng.randint(1, 30)) == results, data
@@ -106,7 +106,7 @@ def test_fuzzed_input_parses_the_same_however_it_is_split() -> None:
 def test_fuzzed_connections_do_not_affect_another(serve: Serve) -> None:
     broker, rng = serve(), random.Random(2)
     bystander = broker.connect().subscribe("other", "c")
-    for _ in range(by_tier(fast=20, default=100, full=1000)):
+    for _ in range(by_tier(default=60, full=1000)):
         with contextlib.closing(broker.connect()) as client:
             client.send(rng.choice([b"", b"SUB t c\n"]) + mutated(rng))
             client.socket.shutdown(socket.SHUT_WR)

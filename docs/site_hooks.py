@@ -1,7 +1,5 @@
 """MkDocs hooks that add the linked files outside `docs/` to the site, so that the same links work there and in git."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

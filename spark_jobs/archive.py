@@ -12,8 +12,6 @@ Spark and Delta see each record once. Tools that list the Parquet files directly
 tasks, and should deduplicate on partition and offset.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

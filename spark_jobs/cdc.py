@@ -9,8 +9,6 @@ latest_by_key to get the current table. The key and the column types come from t
 values, and other possible differences from the table, are logged and recorded in the topic cdc-notes.OUTPUT.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Sequence

@@ -8,8 +8,6 @@ later records for it are dropped. The job processes the available data in order 
 checkpoint it resumes where it stopped, even after a crash.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import time

@@ -7,8 +7,6 @@ replays the unsorted records in a second store, kills that job halfway, restarts
 If they differ, it prints the differences and exits with 1.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import shutil
@@ -20,6 +18,9 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
+
+lazy from tests.support.programs import MissingProgram
+lazy from tests.support.services import Minio, Postgres
 
 # The demo imports the other modules of this directory, also when it is run as a file.
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
@@ -263,8 +264,6 @@ def working_directory(path: Path | None, keep: bool) -> Iterator[Path]:
 @contextlib.contextmanager
 def shared_workspaces() -> Iterator[Callable[[Path], Workspace]]:
     """Start PostgreSQL and MinIO, and yield a function that creates a store on them. Needs a checkout."""
-    from tests.support.programs import MissingProgram
-    from tests.support.services import Minio, Postgres
 
     def create(directory: Path) -> Workspace:
         url = postgres.new_database().url

@@ -8,8 +8,6 @@ files were read, so the next run loads only new ones. Move files into the direct
 later changes are not read.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Sequence

@@ -15,8 +15,6 @@ as one created by this job does. Mirroring one topic in both directions creates 
 reach Kafka as JSON in which _deleted is true.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import sys

@@ -1,7 +1,5 @@
 """Draws the demo's chart of how wind and fog affect departures."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from pathlib import Path
 

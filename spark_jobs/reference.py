@@ -1,7 +1,5 @@
 """Computes the expected result of `delays.py` with pandas, independently of Spark and jjq."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from pathlib import Path
 

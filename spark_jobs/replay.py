@@ -16,8 +16,6 @@ no longer matches, is deleted in the copy. A condition that names _deleted selec
 All rows are written in one commit. With --name, repeating the command adds nothing.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import functools

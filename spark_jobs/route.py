@@ -15,8 +15,6 @@ A keyed --topic needs --changes. Its deletes have only their key, so route them 
 "_deleted OR dep_delay > 15".
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Sequence

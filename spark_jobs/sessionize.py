@@ -9,8 +9,6 @@ by --watermark, so the last sessions stay open until later records arrive, with 
 the watermark are dropped, as are records without a key or a time.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Sequence

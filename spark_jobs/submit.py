@@ -1,7 +1,5 @@
 """Runs spark-submit for the demo, and can kill it together with its child processes."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib.metadata
 import importlib.util

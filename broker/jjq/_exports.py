@@ -1,7 +1,5 @@
 """Loads the names of the package `jjq` on first use. `__init__.py` imports the same names for type checkers."""
 
-from __future__ import annotations
-
 import concurrent.futures.thread  # noqa: F401 - cannot be imported once the main thread has exited
 import importlib
 import sys

@@ -1,7 +1,5 @@
 """`jjq.model.PositionRange`, defined here because errors carry it and `jjq.model` imports the errors."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

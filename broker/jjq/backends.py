@@ -1,20 +1,16 @@
 """Creates the backend of a store. Each backend is imported on first use, because most programs need only one."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import os
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from jjq.api.backend import Backend
 from jjq.base.imports import late_import
 from jjq.base.urls import is_database_url
 from jjq.errors import InvalidArgument, JjqError
 from jjq.system import posix
-
-if TYPE_CHECKING:
-    from jjq.storage.contracts import Storage
+lazy from jjq.storage.contracts import Storage
 
 # What each kind of store, and the reads and writes of Spark, would import on first use.
 _EVERY_STORE = ("pyarrow.compute", "jjq.store", "jjq.plans.corrections")

@@ -1,7 +1,5 @@
 """Topic settings: frozen, validated values with units in their names."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Iterable, Mapping, Sequence

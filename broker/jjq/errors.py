@@ -4,8 +4,6 @@ Every error has a stable `code`, and `retryable` tells whether repeating the cal
 record twice. The text of a message is not an API.
 """
 
-from __future__ import annotations
-
 import errno
 from typing import Any, Literal, NamedTuple
 

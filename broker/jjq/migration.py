@@ -4,8 +4,6 @@ The steps are: seal all segments, copy the files, copy the catalog, retire the d
 Each can be repeated, and at no time can both stores be opened.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json
@@ -17,7 +15,7 @@ from collections.abc import Hashable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from jjq.base.extras import install_advice
 from jjq.base.names import visible_name
@@ -41,9 +39,9 @@ from jjq.storage.contracts import Storage
 from jjq.storage.reused_files import Fingerprint, fingerprint
 from jjq.system import files
 from jjq.system.scratch import ScratchDirectory
-
-if TYPE_CHECKING:
-    from jjq.postgres.importing import StoreImport
+lazy from jjq.postgres import sql
+lazy from jjq.postgres.importing import StoreImport
+lazy from jjq.postgres.storage import PostgresStorage
 
 ORIGINAL_IDENTITY = "jjq.json.original"
 
@@ -111,9 +109,6 @@ def upgrade(url: str | os.PathLike[str]) -> tuple[int, int]:
     """
     storage: Storage
     if is_database_url(url):
-        from jjq.postgres import sql  # psycopg is optional
-        from jjq.postgres.storage import PostgresStorage
-
         latest_format = sql.FORMAT
         storage = PostgresStorage(url, None, create=False, read_only=False)
     else:

@@ -1,7 +1,5 @@
 """Value types shared by all layers. They do no I/O and can be pickled."""
 
-from __future__ import annotations
-
 import base64
 import functools
 import json

@@ -1,10 +1,9 @@
 """The settings and status of pipes: frozen, validated values."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, dataclass, fields
 from typing import Any, Self
 from urllib.parse import urlsplit
+lazy import zoneinfo
 
 from jjq.base.checks import check_bool, check_int, short_repr
 from jjq.base.suggestions import did_you_mean
@@ -213,8 +212,6 @@ def _check_choice(name: str, value: object, choices: tuple[str, ...]) -> None:
 
 
 def _check_timezone(name: Any) -> None:
-    import zoneinfo
-
     try:
         zoneinfo.ZoneInfo(name)
     except ValueError, KeyError, TypeError, OSError:

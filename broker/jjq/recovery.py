@@ -1,7 +1,5 @@
 """Backs up, verifies, repairs or restores a store by its path, even if the store is too damaged to open."""
 
-from __future__ import annotations
-
 import os
 from functools import partial
 from pathlib import Path
@@ -22,6 +20,7 @@ from jjq.storage.cache import HotStore
 from jjq.storage.context import Context
 from jjq.store import Store
 from jjq.system import files
+lazy from jjq.postgres.repair import repair as repair_shared
 
 
 def backup(
@@ -97,8 +96,6 @@ def repair(path: str | os.PathLike[str], progress: Progress | None = None) -> Re
     Raises StoreNotFound, StoreError (the store is open, or I/O failed) or StoreFormat (it has a later format).
     """
     if is_database_url(path):  # a shared store may stay in use
-        from jjq.postgres.repair import repair as repair_shared  # psycopg is optional
-
         return repair_shared(path, progress)
     storage = DirectoryRepair(path)
     with (

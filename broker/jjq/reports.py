@@ -1,7 +1,5 @@
 """Results and progress reporting of verification, maintenance and repair."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field
 from typing import Any

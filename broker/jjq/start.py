@@ -1,7 +1,5 @@
 """Parsing of start and end positions, and their resolution to offsets."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from datetime import datetime

@@ -5,8 +5,6 @@ example, `{"$b": [at, length]}` refers to bytes that follow the JSON after a zer
 `docs/reference/flight-protocol.md` lists all types and actions.
 """
 
-from __future__ import annotations
-
 import codecs
 import json
 import struct

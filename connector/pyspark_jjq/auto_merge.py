@@ -1,7 +1,5 @@
 """Delta Lake's session setting `autoMerge`."""
 
-from __future__ import annotations
-
 AUTO_MERGE = "spark.databricks.delta.schema.autoMerge.enabled"
 
 

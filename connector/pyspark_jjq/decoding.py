@@ -1,27 +1,31 @@
 """`decode`: the decoder of pipes, for any DataFrame with Kafka's columns."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import logging
 import uuid
 import warnings
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Unpack
+from typing import Any, Unpack
+
+lazy import pyarrow as pa
+lazy from pyspark.errors import PySparkException
+lazy from pyspark.sql import DataFrame, SparkSession, functions, types
+lazy from pyspark.sql.types import StructType
 
 from pyspark_jjq.errors import message_first
 from pyspark_jjq.minimum_spark import require_spark_4
-
-if TYPE_CHECKING:
-    import pyarrow as pa
-    from pyspark.sql import DataFrame, SparkSession
-    from pyspark.sql.types import StructType
-
-    from jjq.api.settings import DecodingOptions
-    from jjq.decoding.names import TableRules
-    from jjq.decoding.protobuf_history import FieldHistory
-    from jjq.pipe_settings import Decoding
+lazy from jjq import InvalidArgument, SchemaMismatch
+lazy from jjq.api.settings import DecodingOptions
+lazy from jjq.columns import compute
+lazy from jjq.columns.declared_key import DELETED, declare_key
+lazy from jjq.columns.schema import check_schema
+lazy from jjq.decoding.decoder import Decoder
+lazy from jjq.decoding.names import RESCUED, TableRules
+lazy from jjq.decoding.protobuf_history import FieldHistory
+lazy from jjq.decoding.protobuf_settings import with_compiled_proto, with_proto_content
+lazy from jjq.pipe_settings import Decoding
+lazy from pyspark_jjq.schemas import spark_field, topic_schema
 
 log = logging.getLogger("jjq.spark")
 
@@ -30,8 +34,6 @@ _RETRY_S = 30.0  # for which a request to a busy or restarting registry is repea
 
 
 def _new_history() -> FieldHistory:
-    from jjq.decoding.protobuf_history import FieldHistory
-
     return FieldHistory()
 
 
@@ -51,8 +53,6 @@ class _Call:
 @functools.lru_cache(16)
 def _cached_decoder(call: _Call, *, infers: bool) -> Any:
     """Return the decoder of a `decode` call. Unless `infers`, the decoder adds no columns."""
-    from jjq.decoding.decoder import Decoder
-
     settings = call.decoding if infers else dataclasses.replace(call.decoding, max_columns=0)
     rescue = call.on_error == "rescue"
     reader = Decoder(
@@ -85,17 +85,6 @@ def decode(
     `message`; see `Store.create_pipe`.
     """
     require_spark_4()
-
-    import pyarrow as pa
-    from pyspark.sql import functions, types
-
-    from jjq import InvalidArgument, SchemaMismatch
-    from jjq.columns.declared_key import declare_key
-    from jjq.columns.schema import check_schema
-    from jjq.decoding.names import RESCUED, TableRules
-    from jjq.decoding.protobuf_settings import with_compiled_proto, with_proto_content
-    from jjq.pipe_settings import Decoding
-    from pyspark_jjq.schemas import spark_field, topic_schema
 
     decoding = Decoding.of(with_proto_content(dict(settings)) | {"format": format, "registry": registry})
     if on_error not in ("fail", "keep", "rescue"):
@@ -138,9 +127,6 @@ def decode(
 
 def _has_time_type(spark: SparkSession) -> bool:
     """Return whether the session has the type TIME, which Spark 4.0 lacks and later versions can turn off."""
-    from pyspark.errors import PySparkException
-    from pyspark.sql import types
-
     if not hasattr(types, "TimeType"):
         return False
     try:
@@ -151,8 +137,6 @@ def _has_time_type(spark: SparkSession) -> bool:
 
 def _with_time_type(field: pa.Field, time_type: pa.DataType) -> pa.Field:
     """Return the field with `time_type` in place of every time-of-day type, at any depth."""
-    import pyarrow as pa
-
     kind = field.type
     if pa.types.is_time(kind):
         kind = time_type
@@ -170,11 +154,6 @@ def _resolve_columns(frame: DataFrame, call: _Call, declared_columns: pa.Schema,
 
     For Avro and Protobuf data, a Spark job collects the values' prefixes, which identify their schemas.
     """
-    import pyarrow as pa
-    from pyspark.sql import functions
-
-    from jjq import InvalidArgument
-
     decoding = call.decoding
     subject = call.subject
     reader = _cached_decoder(call, infers=True)
@@ -224,8 +203,6 @@ def _resolve_columns(frame: DataFrame, call: _Call, declared_columns: pa.Schema,
 
 def _kafka_headers(batch: pa.RecordBatch) -> pa.Array | None:
     """The column `_headers`, if it has Kafka's form."""
-    import pyarrow as pa
-
     if "_headers" not in batch.schema.names:
         return None
     header_type = getattr(batch["_headers"].type, "value_type", None)
@@ -236,16 +213,12 @@ def _kafka_headers(batch: pa.RecordBatch) -> pa.Array | None:
 
 
 def _extract_prefixes(call: _Call, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-    import pyarrow as pa
-
     for batch in batches:
         prefixes = _cached_decoder(call, infers=True).prefixes(batch["value"].cast(pa.binary()), _kafka_headers(batch))
         yield pa.record_batch({"prefix": prefixes, "topic": batch["topic"]})
 
 
 def _infer_schema(call: _Call, rules: TableRules, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-    import pyarrow as pa
-
     reader = _cached_decoder(call, infers=True)
     schema = pa.schema([])
     for batch in batches:
@@ -265,12 +238,6 @@ def _decode_batches(
 
     The input columns in `passed_names` are copied to the result. The fields in `retyped` are cast for Spark.
     """
-    import pyarrow as pa
-
-    from jjq import SchemaMismatch
-    from jjq.columns import compute
-    from jjq.columns.declared_key import DELETED
-
     reader = _cached_decoder(call, infers=False)
     key = rules.key
     keep_errors = call.on_error == "keep"

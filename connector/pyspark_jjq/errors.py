@@ -1,12 +1,12 @@
 """Error reporting that shows jjq's message without the traceback of the process that raised it."""
 
-from __future__ import annotations
-
 import os
 import traceback
 from collections.abc import Callable
 from contextlib import ContextDecorator
 from types import TracebackType
+
+lazy from jjq import JjqError
 
 _WORKER_PREFIX = "PYTHON_WORKER_FACTORY_"  # of the variables that Spark sets for its workers, but not for a driver
 
@@ -40,8 +40,6 @@ def rewrite_spark_error(error: Exception, rewrite: Callable[[str], str]) -> None
 
 def _reword(error: BaseException) -> bool:
     """Word the advice of a jjq error for Spark. Return whether it is one."""
-    from jjq import JjqError  # deferred: Spark imports this module on every data source lookup
-
     if isinstance(error, JjqError) and (message := error.message_for("spark")) != error.message:
         error.message = message
         error.args = (message,)

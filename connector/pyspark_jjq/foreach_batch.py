@@ -3,18 +3,25 @@
 Spark imports this module on every data source lookup, so other imports are inside the functions.
 """
 
-from __future__ import annotations
-
 from collections import Counter
-from typing import TYPE_CHECKING, Any, Unpack
+from typing import Any, Unpack
+
+lazy from pyspark.sql import DataFrame, SparkSession, is_remote
 
 from pyspark_jjq.minimum_spark import require_spark_4
-
-if TYPE_CHECKING:
-    from pyspark.sql import DataFrame
-
-    from pyspark_jjq.options.keywords import SinkKeywords
-    from pyspark_jjq.write.identity import ConnectCaller, QueryRun
+lazy from jjq import InvalidArgument
+lazy from jjq.history.run_ids import RunId, run_with_call
+lazy from pyspark_jjq.options.keywords import SinkKeywords
+lazy from pyspark_jjq.write.call_site import name_of_call
+lazy from pyspark_jjq.write.checkpoints import LoggedBatch, read_in_session
+lazy from pyspark_jjq.write.identity import (
+    RUN_OPTION,
+    SOURCE_OPTION,
+    ConnectCaller,
+    QueryRun,
+    numbered_writer,
+    run_of_thread,
+)
 
 # By query ID: the run and number of its current micro-batch, and the last write of each topic in it.
 _current_writes: dict[str, tuple[tuple[str, int], Counter[str]]] = {}
@@ -29,8 +36,6 @@ def write_batches(**options: Unpack[SinkKeywords]) -> BatchFunction:
     the writes to that topic. If another call is now in that place, it raises WriterConflict. A function that can leave
     out a write must therefore number its writes to that topic, as in `write(frame, batch_id, number=2)`.
     """
-    from jjq import InvalidArgument
-
     require_spark_4()
     sink_options = {name.lower(): value for name, value in options.items() if value is not None}
     for name in ("writerId", "batchId", "txnAppId", "txnVersion"):
@@ -53,12 +58,6 @@ class BatchFunction:
 
     def __call__(self, frame: DataFrame, batch_id: int, *, number: int | None = None) -> None:
         """Write a frame. `number` is the write's place among those to its topic, from 1. The default is the next one."""
-        from jjq import InvalidArgument
-        from jjq.history.run_ids import RunId, run_with_call
-        from pyspark_jjq.write.call_site import name_of_call
-        from pyspark_jjq.write.checkpoints import LoggedBatch, read_in_session
-        from pyspark_jjq.write.identity import RUN_OPTION, SOURCE_OPTION, numbered_writer
-
         if number is not None and (type(number) is not int or number < 1):
             raise InvalidArgument(f"number must be an integer from 1, not {number!r}")
         run = self._current_run(frame)
@@ -89,9 +88,6 @@ class BatchFunction:
 
     def _current_run(self, frame: DataFrame) -> QueryRun:
         """Return the query ID and run ID of the streaming query that has called this function."""
-        from jjq import InvalidArgument
-        from pyspark_jjq.write.identity import run_of_thread
-
         if self._caller is not None:
             return self._caller.find_run(self._options.get("queryname"))
         if _is_connect(frame):
@@ -106,9 +102,5 @@ def _is_connect(value: object) -> bool:
 
 
 def _unpickled(options: dict[str, Any]) -> BatchFunction:
-    from pyspark.sql import SparkSession, is_remote
-
-    from pyspark_jjq.write.identity import ConnectCaller
-
     session = SparkSession.getActiveSession() if is_remote() else None
     return BatchFunction(options, None if session is None else ConnectCaller(session))

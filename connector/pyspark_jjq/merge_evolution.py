@@ -4,12 +4,13 @@ PySpark's merge writer is wrapped so that it tags its statement. Tags belong to 
 server.
 """
 
-from __future__ import annotations
-
 import functools
 import threading
 from collections.abc import Callable
 from typing import Any
+
+lazy from pyspark.sql.connect.merge import MergeIntoWriter as ConnectWriter
+lazy from pyspark.sql.merge import MergeIntoWriter
 
 _WITH_EVOLUTION = "jjq-merge-with-evolution"
 _WITHOUT_EVOLUTION = "jjq-merge-without-evolution"
@@ -42,11 +43,7 @@ def wrap_merge_writer(*, is_connect: bool) -> None:
 
 def _writer_class(is_connect: bool) -> Any:
     if is_connect:
-        from pyspark.sql.connect.merge import MergeIntoWriter as ConnectWriter
-
         return ConnectWriter
-    from pyspark.sql.merge import MergeIntoWriter
-
     return MergeIntoWriter
 
 

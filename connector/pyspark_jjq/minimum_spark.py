@@ -1,17 +1,15 @@
 """Refuses Spark 3, which cannot even import `versions`."""
 
-from __future__ import annotations
+lazy import pyspark
+
+lazy from jjq import InvalidArgument
 
 
 def require_spark_4() -> None:
     """Raise InvalidArgument if the installed Spark has no Python data sources."""
-    import pyspark
-
     major_version = int(pyspark.__version__.partition(".")[0])
     if major_version >= 4:
         return
-    from jjq import InvalidArgument  # deferred: it loads Arrow
-
     raise InvalidArgument(
         f"jjq's connector needs Spark 4.0 or later, but this is {pyspark.__version__}. Upgrade Spark, or use its own "
         'format("kafka") with a broker\'s Kafka port: run `jjq serve --kafka-port 9092`, and set '

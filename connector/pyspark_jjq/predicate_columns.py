@@ -1,7 +1,5 @@
 """Spark's columns in the form that the library's predicates take."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from typing import cast
 

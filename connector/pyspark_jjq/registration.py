@@ -3,8 +3,6 @@
 Spark imports this module on every data source lookup, so other imports are inside functions.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os
@@ -13,15 +11,25 @@ import shutil
 import sys
 import threading
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any, Unpack
+from typing import Any, Unpack
+
+lazy from py4j.java_gateway import is_instance_of
+lazy from pyspark import SparkContext
+lazy from pyspark.errors import AnalysisException
+lazy from pyspark.sql import SparkSession
+lazy from pyspark.sql.udf import _wrap_function
 
 from pyspark_jjq.minimum_spark import require_spark_4
-
-if TYPE_CHECKING:
-    from pyspark import SparkContext
-    from pyspark.sql import SparkSession
-
-    from pyspark_jjq.options.keywords import CatalogKeywords
+lazy from jjq import InvalidArgument
+lazy from pyspark_jjq.adapter.jar import cached_jar, installed_jar, is_outdated, release_of
+lazy from pyspark_jjq.adapter.options import CatalogOptions
+lazy from pyspark_jjq.adapter.release import check_jar_release
+lazy from pyspark_jjq.merge_evolution import wrap_merge_writer
+lazy from pyspark_jjq.options.keywords import CatalogKeywords
+lazy from pyspark_jjq.options.parse import to_local_path, with_named_address
+lazy from pyspark_jjq.source import AdapterSource, DefaultSource
+lazy from pyspark_jjq.stream_partitioning import wrap_stream_writer
+lazy from pyspark_jjq.versions import SPARK
 
 log = logging.getLogger("jjq.spark")
 
@@ -70,15 +78,10 @@ def register(spark: SparkSession) -> None:
 
 
 def _wrap_stream_writer(spark: SparkSession) -> None:
-    from pyspark_jjq.stream_partitioning import wrap_stream_writer
-
     wrap_stream_writer(is_connect=is_remote(spark))
 
 
 def _wrap_merge_writer(spark: SparkSession) -> None:
-    from pyspark_jjq.merge_evolution import wrap_merge_writer
-    from pyspark_jjq.versions import SPARK
-
     if is_remote(spark) or SPARK < (4, 3):  # a Spark Connect server may be older than its client
         wrap_merge_writer(is_connect=is_remote(spark))
 
@@ -88,10 +91,6 @@ def _start_adapter(spark: SparkSession) -> None:
 
     Where possible, this avoids registering a Python source, which would start a Spark worker.
     """
-    from pyspark.sql.udf import _wrap_function
-
-    from pyspark_jjq.source import AdapterSource
-
     if spark.version.startswith("4.2.0") and spark.conf.get(_COLUMNAR_UDF_SETTING, None) is None:
         spark.conf.set(_COLUMNAR_UDF_SETTING, "false")  # SPARK-58241: a Python UDF hangs on any columnar scan
     if not _add_jar(spark):
@@ -180,10 +179,6 @@ def _configure_source(function: Any, context: SparkContext) -> None:
 
 
 def _register_source(spark: SparkSession) -> None:
-    from pyspark.errors import AnalysisException
-
-    from pyspark_jjq.source import AdapterSource, DefaultSource
-
     try:
         spark.dataSource.register(DefaultSource)
     except AnalysisException as error:
@@ -220,10 +215,6 @@ def register_catalog(spark: SparkSession, name: str = "jjq", **options: Unpack[C
     name again changes its store. Raises InvalidArgument.
     """
     require_spark_4()
-
-    from jjq import InvalidArgument
-    from pyspark_jjq.adapter.options import CatalogOptions
-    from pyspark_jjq.options.parse import to_local_path, with_named_address
 
     if not re.fullmatch(r"\w+", name, re.ASCII) or name.lower() == "spark_catalog":
         raise InvalidArgument(f"a catalog's name is letters, digits and underscores, and not spark_catalog: {name!r}")
@@ -291,9 +282,6 @@ def _as_active_session(spark: SparkSession) -> Iterator[None]:
 
 def _check_installed_jar(spark: SparkSession) -> None:
     """Refuse a jar of another release on the class path. Its classes would take precedence over this release's."""
-    from pyspark_jjq.adapter.jar import installed_jar, release_of
-    from pyspark_jjq.adapter.release import check_jar_release
-
     if jar := installed_jar(spark._jvm):
         check_jar_release(release_of(jar), str(jar))
 
@@ -303,10 +291,6 @@ def _add_jar(spark: SparkSession) -> bool:
 
     That is so if the class loader of spark-submit takes the jar. Otherwise, the jar is added with ADD JAR.
     """
-    from py4j.java_gateway import is_instance_of
-
-    from pyspark_jjq.adapter.jar import cached_jar, installed_jar, is_outdated
-
     jvm: Any = spark._jvm
     loader = jvm.java.lang.Thread.currentThread().getContextClassLoader()
     root_loader = None

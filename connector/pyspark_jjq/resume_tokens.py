@@ -7,8 +7,6 @@ Every end of a source with resumeWriter or subscriber also has `"job":{"writer":
 Spark does not give a sink the options of its sources.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ Arrow types cannot express collations, user-defined types, variants, time precis
 field that has such details keeps them in its own metadata, so they stay in place when schemas are merged.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import pkgutil

@@ -8,8 +8,6 @@ it cannot be distinguished from the target's own. `saveAsTable` and `toTable` al
 create. The options therefore count only beside markers that Spark removes from such copies.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os

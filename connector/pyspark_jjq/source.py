@@ -1,28 +1,37 @@
 """The entry point of `format("jjq")`, which creates readers and writers."""
 
-from __future__ import annotations
-
 from dataclasses import replace
-from typing import TYPE_CHECKING
+lazy from collections.abc import Mapping
 
 from pyspark.sql.datasource import DataSource
+lazy from pyspark.sql.datasource import (
+    DataSourceReader,
+    DataSourceStreamReader,
+    DataSourceStreamWriter,
+    DataSourceWriter,
+)
+lazy from pyspark.sql.types import StructType
 
 from pyspark_jjq.errors import is_spark_worker, message_first
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from pyspark.sql.datasource import (
-        DataSourceReader,
-        DataSourceStreamReader,
-        DataSourceStreamWriter,
-        DataSourceWriter,
-    )
-    from pyspark.sql.types import StructType
-
-    from jjq import Topic
-    from pyspark_jjq.options.parse import SourceOptions
-    from pyspark_jjq.read.rows import RowFormat
+lazy from jjq import InvalidArgument, JjqError, Topic
+lazy from pyspark_jjq import versions
+lazy from pyspark_jjq.options.parse import SourceOptions, parse_source, warn_ignored
+lazy from pyspark_jjq.read.admission_stream import StreamReader
+lazy from pyspark_jjq.read.batch_reader import BatchReader
+lazy from pyspark_jjq.read.keyed_reads import check_stream_choice, open_batch_topics
+lazy from pyspark_jjq.read.legacy_stream import LegacyStreamReader
+lazy from pyspark_jjq.read.pushdown import FilteringReader
+lazy from pyspark_jjq.read.refused_stream import RefusedStream
+lazy from pyspark_jjq.read.rows import RowFormat, spark_schema
+lazy from pyspark_jjq.session_tables import (
+    extract_table_options,
+    is_definition,
+    options_for_read,
+    warn_about_read,
+    with_options,
+)
+lazy from pyspark_jjq.stores import open_topics
+lazy from pyspark_jjq.write.writer import BatchWriter, StreamWriter
 
 
 class DefaultSource(DataSource):
@@ -41,10 +50,6 @@ class DefaultSource(DataSource):
 
     @message_first()
     def schema(self) -> StructType:
-        from pyspark_jjq.read.keyed_reads import open_batch_topics
-        from pyspark_jjq.read.rows import spark_schema
-        from pyspark_jjq.session_tables import extract_table_options, is_definition, with_options
-
         table_options = extract_table_options(self.options) if is_definition(self.options) else None
         options = self._parse_options(self.options if table_options is None else table_options)
         options, topics = open_batch_topics(options, schema=None)  # a stream that gets rows here is refused later
@@ -54,12 +59,6 @@ class DefaultSource(DataSource):
 
     @message_first()
     def reader(self, schema: StructType) -> DataSourceReader:
-        from pyspark_jjq import versions
-        from pyspark_jjq.read.batch_reader import BatchReader
-        from pyspark_jjq.read.keyed_reads import open_batch_topics
-        from pyspark_jjq.read.rows import RowFormat
-        from pyspark_jjq.session_tables import options_for_read, warn_about_read
-
         options = self._parse_options(options_for_read(self.options, schema))
         warn_about_read(self.options, schema)
         options, topics = open_batch_topics(options, schema)
@@ -68,15 +67,10 @@ class DefaultSource(DataSource):
             return BatchReader(options, rows)
         if not versions.FILTER_PUSHDOWN:
             raise versions.unsupported_option_error("pushDownPredicate", "4.1")
-        from pyspark_jjq.read.pushdown import FilteringReader
-
         return FilteringReader(options, rows)
 
     @message_first()
     def streamReader(self, schema: StructType) -> DataSourceStreamReader:
-        from jjq import JjqError
-        from pyspark_jjq.read.refused_stream import RefusedStream
-
         try:
             return self._open_stream(schema)
         except JjqError as error:
@@ -85,23 +79,12 @@ class DefaultSource(DataSource):
             return RefusedStream(error)
 
     def _open_stream(self, schema: StructType) -> DataSourceStreamReader:
-        from pyspark_jjq import versions
-        from pyspark_jjq.read.legacy_stream import LegacyStreamReader
-
         if not versions.ADMISSION_CONTROL:
             return LegacyStreamReader(*self.stream_arguments(schema))
-        from pyspark_jjq.read.admission_stream import StreamReader
-
         return StreamReader(*self.stream_arguments(schema))
 
     def stream_arguments(self, schema: StructType) -> tuple[SourceOptions, RowFormat, list[Topic]]:
         """Check a stream's options and columns, and return the arguments for its reader. The adapter calls this too."""
-        from jjq import InvalidArgument
-        from pyspark_jjq.read.keyed_reads import check_stream_choice
-        from pyspark_jjq.read.rows import RowFormat
-        from pyspark_jjq.session_tables import options_for_read
-        from pyspark_jjq.stores import open_topics
-
         options = self._parse_options(options_for_read(self.options, schema))
         topics = open_topics(options.path, options.selection)
         for topic in topics:
@@ -121,19 +104,13 @@ class DefaultSource(DataSource):
 
     @message_first()
     def writer(self, schema: StructType, overwrite: bool) -> DataSourceWriter:
-        from pyspark_jjq.write.writer import BatchWriter
-
         return BatchWriter(self.options, schema, overwrite)
 
     @message_first()
     def streamWriter(self, schema: StructType, overwrite: bool) -> DataSourceStreamWriter:
-        from pyspark_jjq.write.writer import StreamWriter
-
         return StreamWriter(self.options, schema, overwrite)
 
     def _parse_options(self, raw_options: Mapping[str, str]) -> SourceOptions:
-        from pyspark_jjq.options.parse import parse_source, warn_ignored
-
         options = parse_source(raw_options)
         if not self._warned:
             warn_ignored(options.ignored_names)

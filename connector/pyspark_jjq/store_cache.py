@@ -3,8 +3,6 @@
 In the adapter's children, each link keeps the stores that it uses open, and `close_unused` limits the others.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

@@ -1,11 +1,10 @@
 """Identifies a store's directory, so that a long-lived Spark process notices when it is removed or replaced."""
 
-from __future__ import annotations
-
 import os
 
 from jjq import Store
 from jjq.system.platform import boot_id
+lazy from jjq.engine.maintenance.scheduler import MaintenanceScheduler
 
 
 def file_identity(path: str) -> tuple[str, int, int] | None:
@@ -28,8 +27,6 @@ def store_identity(path: str) -> tuple[str, int, int] | None:
 
 def maintain_while_present(store: Store) -> None:
     """Skip the background maintenance of a directory store once it has been removed or replaced."""
-    from jjq.engine.maintenance.scheduler import MaintenanceScheduler
-
     if isinstance(scheduler := store.context.scheduler, MaintenanceScheduler):
         identity = store_identity(path := store.location)
         scheduler.is_wanted = lambda: store_identity(path) == identity

@@ -1,7 +1,5 @@
 """Access to stores and their topics, through the cache of this process."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import gc

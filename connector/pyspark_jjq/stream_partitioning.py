@@ -3,8 +3,6 @@
 PySpark's stream writer is wrapped so that it remembers its format and columns, and adds them as an option at its start.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 import json
@@ -12,6 +10,9 @@ import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
+
+lazy from pyspark.sql.connect.streaming.readwriter import DataStreamWriter as ConnectWriter
+lazy from pyspark.sql.streaming.readwriter import DataStreamWriter
 
 # A private write option: a JSON list, which is empty without partitionBy. The parser of options ignores this prefix.
 STREAM_COLUMNS_OPTION = "kafka.jjq.partitionby"
@@ -46,11 +47,7 @@ def wrap_stream_writer(*, is_connect: bool) -> None:
 
 def _writer_class(is_connect: bool) -> Any:
     if is_connect:
-        from pyspark.sql.connect.streaming.readwriter import DataStreamWriter as ConnectWriter
-
         return ConnectWriter
-    from pyspark.sql.streaming.readwriter import DataStreamWriter
-
     return DataStreamWriter
 
 

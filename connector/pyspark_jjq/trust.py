@@ -3,8 +3,6 @@
 A new process can read only the new file, so the driver sends these public certificates with its tasks.
 """
 
-from __future__ import annotations
-
 import contextlib
 import tempfile
 from collections.abc import Iterator

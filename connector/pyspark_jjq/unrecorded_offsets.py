@@ -4,8 +4,6 @@ A source notices that after a finished micro-batch. Spark does not call it again
 warns too. A sink that cannot read the checkpoint does not see the option, and learns of it from a file on the driver.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import logging

@@ -1,7 +1,5 @@
 """Differences between Spark versions. Features are detected where possible, because vendors backport them."""
 
-from __future__ import annotations
-
 import importlib.util
 import inspect
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Routes pushed values and tables to partitions, and passes them to the `TopicLog` as appends or staged files."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Iterable, Iterator, Mapping, Sequence

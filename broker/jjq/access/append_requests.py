@@ -1,7 +1,5 @@
 """Checks pushed records against a topic's schema and limits, and builds the request that appends them."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Sequence
 from dataclasses import replace

@@ -8,8 +8,6 @@ the name should not see that error:
 A caller that holds offsets must translate them instead, as `api/continued_reads.py` does.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 
 from jjq.access.topic_state import TopicState

@@ -1,7 +1,5 @@
 """The `on_data_loss` policies for reads: raise an error, or skip and log missing and damaged records."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Protocol

@@ -3,8 +3,6 @@
 The erased values are not kept.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 

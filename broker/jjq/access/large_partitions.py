@@ -1,7 +1,5 @@
 """Warns when a load puts too many rows into one partition of a keyed table."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

@@ -1,7 +1,5 @@
 """References to large objects. A record names its object by SHA-256 in the header `jjq-object`."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

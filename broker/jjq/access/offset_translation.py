@@ -1,7 +1,5 @@
 """Where a reader goes on in a corrected topic; see `history/continuation.py`."""
 
-from __future__ import annotations
-
 import functools
 import logging
 from collections.abc import Callable, Mapping

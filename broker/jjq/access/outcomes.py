@@ -1,7 +1,5 @@
 """Errors of writes that took effect in part, or may have taken effect."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Sequence
 from typing import Any

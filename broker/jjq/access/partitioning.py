@@ -1,7 +1,5 @@
 """Converts tables to a topic's columns and routes their rows to partitions, for appends and stages alike."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pyarrow as pa

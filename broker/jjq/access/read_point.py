@@ -1,7 +1,5 @@
 """The state of a topic that a conditional commit depends on."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, fields, replace

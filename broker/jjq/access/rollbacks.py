@@ -1,7 +1,5 @@
 """The periods between a backup and its restore. The restored store does not know what its tables held then."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """The forms in which callers name a key: its value, a tuple of values, or a row with at least the key columns."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Iterable, Mapping, Sequence, ValuesView

@@ -4,8 +4,6 @@ A push takes its record, its time and the end of its delay when it is made, with
 definition refuses the record, the push keeps a copy. One refresh then decides for all such pushes that wait together.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Sequence
 from typing import Any, NamedTuple

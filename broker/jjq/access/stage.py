@@ -3,8 +3,6 @@
 A stage writes files that have no offsets yet. A commit makes any number of them visible in one transaction.
 """
 
-from __future__ import annotations
-
 from abc import ABCMeta, abstractmethod
 from collections.abc import Sequence
 from typing import Any, NamedTuple

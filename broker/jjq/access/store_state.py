@@ -1,7 +1,5 @@
 """What handles and stages know about their store."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from jjq.base.shared_calls import SharedCalls

@@ -1,7 +1,5 @@
 """Lets an append go on in the successor of a corrected topic. Every writer's appends pass through here."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import cast
 

@@ -1,7 +1,5 @@
 """What a backend provides for one topic. `Topic` checks the arguments before it calls these interfaces."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol

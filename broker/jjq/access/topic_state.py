@@ -1,7 +1,5 @@
 """A topic's definition as one handle last read it, and the argument checks that depend on it."""
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections.abc import Callable, Mapping, Sequence

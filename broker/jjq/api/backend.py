@@ -1,7 +1,5 @@
 """The interface behind `Store`, implemented by `jjq.engine.backend` and `jjq.client.backend`."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path

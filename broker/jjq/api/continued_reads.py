@@ -1,7 +1,5 @@
 """Lets a live read that holds its own positions go on in the successor of a corrected topic."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Mapping, Sequence
 

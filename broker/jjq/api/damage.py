@@ -1,7 +1,5 @@
 """Describes the topics or consumers of a listing, even if some of them are damaged or have been deleted."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """A stand-in for a topic that is about to be created, so that an invalid first use leaves no topic behind."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, cast
 

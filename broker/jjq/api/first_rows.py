@@ -1,7 +1,5 @@
 """Limits a plan or a reader to its first rows, for `Topic.head`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pyarrow as pa

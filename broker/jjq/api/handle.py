@@ -1,7 +1,5 @@
 """What subscribers, channels and subscriptions have in common."""
 
-from __future__ import annotations
-
 import threading
 from abc import ABC, abstractmethod
 from typing import ClassVar, Self

@@ -1,7 +1,5 @@
 """The jobs that a store knows of: Spark queries that write to it, and Delta exports of its topics."""
 
-from __future__ import annotations
-
 import json
 import logging
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The HTML that notebooks show for stores, topics and subscribers."""
 
-from __future__ import annotations
-
 import html
 from collections.abc import Callable, Iterable, Sequence
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """The interface through which `Store` manages pipes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
 from typing import Any, Protocol

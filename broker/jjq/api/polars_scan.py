@@ -1,7 +1,5 @@
 """A topic as a Polars LazyFrame."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Callable, Iterator, Mapping
@@ -9,11 +7,13 @@ from dataclasses import replace
 from typing import Any
 
 import pyarrow as pa
+lazy from polars.io.plugins import register_io_source
 
 from jjq.columns.schema import METADATA_TYPES
 from jjq.errors import InvalidArgument, SchemaMismatch
 from jjq.filters.value_lists import sql_of
 from jjq.model import Where
+lazy from jjq.filters.from_polars import to_sql
 
 
 def import_polars() -> Any:
@@ -30,9 +30,6 @@ def import_polars() -> Any:
 def scan(name: str, read: Callable[..., pa.RecordBatchReader], arguments: Mapping[str, Any]) -> Any:
     """Builds a LazyFrame that calls `read`, which is like `Topic.read`, with `arguments` each time it is collected."""
     pl = import_polars()
-    from polars.io.plugins import register_io_source
-
-    from jjq.filters.from_polars import to_sql
 
     read = functools.partial(read, **{key: _copy(value) for key, value in arguments.items()})
     with read() as reader:  # checks the arguments without reading rows

@@ -1,7 +1,5 @@
 """Checks a redaction's arguments, runs its steps and describes the copies that it leaves."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """How SQL names a topic, in Spark's catalog and in DuckDB. A namespace is a prefix: `sales.orders` is in `sales`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 
 from jjq.errors import Forbidden, InvalidArgument

@@ -1,7 +1,5 @@
 """The public handle for pushing to a topic and reading it."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

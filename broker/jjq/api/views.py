@@ -1,7 +1,5 @@
 """The views that Spark's catalog stores. They share their names with topics, and only Spark can run them."""
 
-from __future__ import annotations
-
 from typing import Any, Literal, Protocol
 
 from jjq.errors import InvalidArgument

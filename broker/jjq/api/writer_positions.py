@@ -1,7 +1,5 @@
 """The operations on the position of a streaming query's writer, for the connector and the command line."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 

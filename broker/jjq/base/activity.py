@@ -1,7 +1,5 @@
 """Counters of this process's work on all its stores, which become Prometheus metrics."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

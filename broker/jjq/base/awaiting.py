@@ -1,7 +1,5 @@
 """Lets a coroutine await a blocking call."""
 
-from __future__ import annotations
-
 import contextvars
 import logging
 import os
@@ -9,6 +7,7 @@ import sys
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
+lazy import asyncio
 
 _executors: dict[int, ThreadPoolExecutor] = {}  # by process, because threads do not survive a fork
 
@@ -16,8 +15,6 @@ _executors: dict[int, ThreadPoolExecutor] = {}  # by process, because threads do
 def on_event_loop() -> bool:
     if "asyncio" not in sys.modules:
         return False
-    import asyncio
-
     try:
         asyncio.get_running_loop()
     except RuntimeError:
@@ -42,8 +39,6 @@ async def in_thread[Result](
     Cancellation does not stop a call that has begun. `interrupt` can then make it return sooner, and `undo` gets the
     result that the caller missed. Both run in a thread.
     """
-    import asyncio
-
     future: Future[Result] = get_executor().submit(contextvars.copy_context().run, call)
     try:
         return await asyncio.wrap_future(future)
@@ -56,8 +51,6 @@ async def in_thread[Result](
 async def with_lock[Result](lock: threading.RLock, call: Callable[[], Result]) -> Result:
     """Runs a quick call on the event loop under a lock, which another thread may hold during I/O."""
     while not lock.acquire(blocking=False):
-        import asyncio
-
         await asyncio.sleep(0.002)
     try:
         return call()

@@ -1,7 +1,5 @@
 """Overlaps slow requests. Each gets a short-lived thread, so there is no pool to shut down or to reset after a fork."""
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Exponential backoff for retry and polling loops."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import random

@@ -3,8 +3,6 @@
 Only calls that document it can be repeated after WouldBlock.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Validation of arguments, and formatting of values for messages. Checks raise InvalidArgument."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import operator
@@ -13,6 +11,7 @@ from weakref import WeakSet
 
 from jjq.base.urls import hide_passwords
 from jjq.errors import InvalidArgument
+lazy from jjq.base.single_columns import unwrap_column
 
 MAX_INT = 1 << 62  # fits the catalog's 64-bit integers, even after adding a timestamp
 _FOREVER_S = 1e9  # a timeout above about thirty years means no timeout
@@ -89,8 +88,6 @@ def check_list[T](iterable: object, kind: type[T], expectation: str) -> list[T]:
     A frame, series or array of one column stands for its values.
     """
     if type(iterable) is not list:
-        from jjq.base.single_columns import unwrap_column  # `import jjq` does not need it
-
         iterable = unwrap_column(iterable, expectation)
     if not isinstance(iterable, Iterable) or isinstance(iterable, (str, bytes, Mapping)):
         raise InvalidArgument(f"{expectation}, not one {type(iterable).__name__}")

@@ -1,7 +1,5 @@
 """Timestamps and durations: reading the clock, parsing and formatting."""
 
-from __future__ import annotations
-
 import functools
 import re
 import socket

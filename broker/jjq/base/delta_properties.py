@@ -1,7 +1,5 @@
 """The names and values of Delta Lake's table properties that say how long a table's past stays readable."""
 
-from __future__ import annotations
-
 import re
 
 from jjq.base.checks import MAX_INT

@@ -1,7 +1,5 @@
 """The `JJQ_*` variables other than a broker's settings. Opening a store or starting a broker checks them."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass

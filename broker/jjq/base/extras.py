@@ -1,7 +1,5 @@
 """Tells users how to install an extra, whether jjq came from a checkout, a wheel or a git URL."""
 
-from __future__ import annotations
-
 import re
 import shlex
 

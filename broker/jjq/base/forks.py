@@ -4,8 +4,6 @@ Python lists the hooks once before a fork and again after it. If another thread 
 second half of that module's pair would run. This module runs each pair whole or not at all.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

@@ -1,7 +1,5 @@
 """Detects a program whose threads gevent has replaced with greenlets."""
 
-from __future__ import annotations
-
 import sys
 
 

@@ -4,8 +4,6 @@
 - In an application's tests, freezegun replaces the classes of `datetime`, which modules put in their tables of types.
 """
 
-from __future__ import annotations
-
 import contextlib
 import datetime as dt
 import threading

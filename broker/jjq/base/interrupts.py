@@ -1,7 +1,5 @@
 """Cleanup that completes despite Ctrl-C and other exceptions from signal handlers."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from typing import Any

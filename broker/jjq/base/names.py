@@ -1,7 +1,5 @@
 """The rules for names, including those of hidden topics."""
 
-from __future__ import annotations
-
 import re
 
 from jjq.base.urls import hide_passwords

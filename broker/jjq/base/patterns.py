@@ -1,7 +1,5 @@
 """Glob patterns for topic names."""
 
-from __future__ import annotations
-
 import fnmatch
 import re
 

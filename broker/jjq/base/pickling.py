@@ -1,7 +1,5 @@
 """Keeps pickles of earlier versions loadable."""
 
-from __future__ import annotations
-
 from dataclasses import fields
 from typing import Any
 

@@ -12,8 +12,6 @@ and the next takes the calls that have arrived meanwhile:
 - Once a request has given up in an outage, each call that was waiting has one deadline: `retry_s` after its own start.
 """
 
-from __future__ import annotations
-
 import contextlib
 import contextvars
 import copy
@@ -25,7 +23,8 @@ import time
 import weakref
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar, cast
+from typing import Any, NamedTuple, Protocol, TypeVar, cast
+lazy import asyncio
 
 from jjq.base.awaiting import get_executor
 from jjq.base.backoff import no_deadline, retry_limit
@@ -34,9 +33,6 @@ from jjq.base.forks import register_at_fork
 from jjq.base.greenlets import in_greenlet_pool
 from jjq.base.interrupts import in_main_thread
 from jjq.errors import BrokerUnavailable, Forbidden, JjqError, StoreClosed, Unauthorized
-
-if TYPE_CHECKING:
-    import asyncio
 
 Argument = TypeVar("Argument")
 Result = TypeVar("Result")
@@ -166,8 +162,6 @@ class SharedCalls:
 
     async def acall(self, kind: CallKind[Argument], key: Hashable, argument: Argument) -> Any:
         """Makes a call for a coroutine. If that is cancelled, a write is still sent, unless its queue is very long."""
-        import asyncio
-
         if _is_exiting():
             raise RuntimeError("cannot start a call after interpreter shutdown")
         answered: asyncio.Future[None] = asyncio.get_running_loop().create_future()

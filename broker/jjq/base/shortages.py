@@ -1,7 +1,5 @@
 """Tells a lack of disk space, memory, open files or connections from damage."""
 
-from __future__ import annotations
-
 import errno
 import re
 

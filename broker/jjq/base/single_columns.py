@@ -4,10 +4,10 @@ Iterating over such an object is not enough: a pandas frame yields its column na
 batches. The libraries are recognised without importing them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from typing import Any
+
+lazy import pyarrow as pa
 
 from jjq.errors import InvalidArgument
 
@@ -104,8 +104,6 @@ def _numpy_values(array: Any, expectation: str) -> list[Any]:
 
 def _stream_values(table: Any, expectation: str) -> list[Any]:
     """Return the values of an Arrow table or batch, or of any frame with Arrow's C stream."""
-    import pyarrow as pa
-
     if not hasattr(type(table), "__arrow_c_stream__"):
         raise InvalidArgument(f"{expectation}, not a {type(table).__name__}; collect one of its columns into a list")
     reader = pa.RecordBatchReader.from_stream(table)

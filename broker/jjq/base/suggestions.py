@@ -1,7 +1,5 @@
 """Suggestions for misspelled names of options, settings, commands and topics."""
 
-from __future__ import annotations
-
 import difflib
 import functools
 import inspect

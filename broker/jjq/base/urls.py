@@ -1,7 +1,5 @@
 """Recognises database URLs and loopback hosts, and removes passwords from text that may be shown."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from typing import TypeGuard

@@ -3,8 +3,6 @@
 Each method is one transaction. Callers hold a partition's lock while they move its end. Times are in microseconds.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import json

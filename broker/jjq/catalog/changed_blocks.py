@@ -4,8 +4,6 @@ The blocks belong to the correction's draft, whose ID its successor keeps. That 
 a reader can tell a correction without changed rows from one whose blocks are gone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from jjq.catalog.rows import Driver, Statements

@@ -1,7 +1,5 @@
 """Leases and acknowledgements. Those of any number of channels share one transaction and its round trips."""
 
-from __future__ import annotations
-
 import copy
 import itertools
 import secrets

@@ -9,8 +9,6 @@ Each method is one transaction, and raises ChannelNotFound or TopicDeleted if th
 acknowledging are in `jjq.catalog.channel_requests`.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass

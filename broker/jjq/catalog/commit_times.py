@@ -7,8 +7,6 @@ A keyed or compacted topic keeps the time of every commit. Any other topic keeps
 older ones only what a read as of a whole minute needs.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Checks that the catalog rows of a partition agree with each other."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from jjq.catalog.base import Catalog

@@ -1,7 +1,5 @@
 """Finds the successor of a corrected topic, and moves its writers and consumers there."""
 
-from __future__ import annotations
-
 import json
 import uuid
 from collections.abc import Sequence

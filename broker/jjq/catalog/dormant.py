@@ -4,8 +4,6 @@ An earlier replaced topic is *dormant* unless it has an entry `awake` in `meta`.
 Whatever gives such a topic new work must wake it. Only maintenance makes it dormant; see `maintenance/dormancy.py`.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from jjq.catalog.meta_keys import Meta

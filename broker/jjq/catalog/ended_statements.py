@@ -1,7 +1,5 @@
 """The statements that have ended, so that no commit will take any more of their files; see `plans/statements.py`."""
 
-from __future__ import annotations
-
 from jjq.catalog.rows import Driver
 from jjq.errors import StagedFileMissing
 

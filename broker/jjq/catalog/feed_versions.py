@@ -4,8 +4,6 @@ A keyed topic keeps them all while their records remain. Any other topic keeps i
 only the first and last of each minute.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The keys of the garbage table. In a directory store, they are paths relative to the store."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from jjq.model import Segment

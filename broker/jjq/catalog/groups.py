@@ -1,7 +1,5 @@
 """The generations, members and committed offsets of Kafka's consumer groups."""
 
-from __future__ import annotations
-
 import json
 import uuid
 from collections.abc import Sequence

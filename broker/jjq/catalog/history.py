@@ -4,8 +4,6 @@ They exclude each other within a topic, and run beside appends and commits. Thos
 else, in ascending order, and so does every transaction here that changes one. Times are in microseconds.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections.abc import Callable, Mapping, Sequence

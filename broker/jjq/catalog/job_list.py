@@ -3,8 +3,6 @@
 They are entries in `meta`, which older versions ignore.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Callable, Sequence

@@ -3,8 +3,6 @@
 Everything here runs inside the caller's transaction; see `jjq.catalog.channels`.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Declares each kind of key in the table `meta`, and what a deletion, migration, repair or correction does to it."""
 
-from __future__ import annotations
-
 import enum
 from typing import NewType
 

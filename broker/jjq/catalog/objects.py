@@ -6,8 +6,6 @@ reference whose process exited after `begin` is an orphan: its record may or may
 A transaction that adds a reference or drops an object first locks the object's row, so one of the two sees the other.
 """
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager

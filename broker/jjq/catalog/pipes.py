@@ -1,7 +1,5 @@
 """Pipes and their positions. A position changes only if it still has the value that the caller read."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass

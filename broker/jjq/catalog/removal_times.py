@@ -1,7 +1,5 @@
 """The time at which each topic last lost records from its beginning, to retention, a history, a trim or `empty`."""
 
-from __future__ import annotations
-
 from jjq.catalog.rows import Driver, Statements
 
 

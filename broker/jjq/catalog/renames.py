@@ -8,8 +8,6 @@ A topic that is created with such a name must start at version 0, so it only rec
 both cases, Kafka's epochs continue above those of the other topic.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from typing import NamedTuple

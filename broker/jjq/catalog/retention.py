@@ -1,7 +1,5 @@
 """Finds the slowest consumer that a partition's retention waits for."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple

@@ -1,15 +1,11 @@
 """Lets the test helpers for Spark jobs repeat a batch that is no longer its writer's last."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from jjq.catalog.base import Catalog
-    from jjq.model import WriterInfo
+lazy from jjq.catalog.base import Catalog
+lazy from jjq.model import WriterInfo
 
 
 @contextlib.contextmanager

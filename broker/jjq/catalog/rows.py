@@ -1,7 +1,5 @@
 """Catalog row types, their shared statements, and the protocol that a database driver implements."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import json

@@ -1,7 +1,5 @@
 """Reads and changes the rows of snapshots within other transactions."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import asdict
 from typing import Any

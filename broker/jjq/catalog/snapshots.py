@@ -3,8 +3,6 @@
 Earlier caches stay for a while, for change feeds and other reads of the recent past.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Sequence
 

@@ -1,7 +1,5 @@
 """Loads the catalog's named statements and the scripts that define its tables."""
 
-from __future__ import annotations
-
 import re
 from importlib import resources
 

@@ -1,7 +1,5 @@
 """The rows of Kafka's transactions, and the rule that keeps their pending records committable."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import uuid

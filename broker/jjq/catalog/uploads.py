@@ -8,8 +8,6 @@ Topics share an object through aliases, which are further rows; see `storage/buc
 row, and an object is deleted only when all of its rows have been dead for the grace period. Times are in microseconds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 

@@ -6,8 +6,6 @@ Pushes, trims and older releases record nothing. A write therefore first records
 differs from the last version, so version N - 1 is always the table just before N. A listing records that state too.
 """
 
-from __future__ import annotations
-
 import json
 import operator
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Stores views in the meta table, where older versions ignore them."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The recent batches of exactly-once writers, used to recognise retried commits."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from itertools import takewhile

@@ -1,7 +1,5 @@
 """Rules for type annotations that schemas, pushes and `Record.to` share."""
 
-from __future__ import annotations
-
 import typing
 from pathlib import PurePath
 from typing import Any

@@ -5,8 +5,6 @@ say which it was. So the validators always run, and their result is compared wit
 unless the caller says that it was a dict.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

@@ -1,7 +1,5 @@
 """The fields that a pydantic class leaves out of its output. jjq does not store them, because they may be secrets."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Mapping
 from typing import Any

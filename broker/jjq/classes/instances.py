@@ -1,7 +1,5 @@
 """Rebuilds instances of dataclasses, pydantic models, named tuples and typed dicts from the values of records."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import enum

@@ -1,7 +1,5 @@
 """Finds the dicts in an annotation that are stored as JSON text, and parses that text."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import typing

@@ -1,7 +1,5 @@
 """The `jjq` command: runs one command and turns errors into messages and exit codes."""
 
-from __future__ import annotations
-
 import io
 import json
 import os
@@ -9,6 +7,7 @@ import sys
 from collections.abc import Sequence
 
 import click
+lazy from click.shell_completion import shell_complete
 
 from jjq import errors
 from jjq.access.outcomes import REPORTED_DETAILS
@@ -26,8 +25,6 @@ _BAD_DATA = (errors.SchemaMismatch, errors.RecordTooLarge)  # invalid arguments,
 def main(argv: Sequence[str] | None = None) -> int:
     """Run one command and return its exit code. `--help` and `--version` raise SystemExit."""
     if instruction := os.environ.get(COMPLETE_VARIABLE):
-        from click.shell_completion import shell_complete
-
         return shell_complete(root, {}, "jjq", COMPLETE_VARIABLE, instruction)
     if sys.platform == "win32" and isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(encoding="utf-8", newline="\n")  # the defaults would alter redirected records

@@ -1,7 +1,5 @@
 """Value parsers and options shared by several commands."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import re

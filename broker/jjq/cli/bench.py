@@ -4,8 +4,6 @@ Runs are short, so results are accurate to about a factor of two. The baseline f
 receives the same bytes through `write` and `fdatasync`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import statistics

@@ -1,7 +1,5 @@
 """`jjq channel`: channel administration and consumption."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Sequence
 from typing import Any

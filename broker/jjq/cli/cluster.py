@@ -1,7 +1,5 @@
 """`jjq cluster`, `jjq migrate` and `jjq upgrade`."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import asdict
 
@@ -12,6 +10,7 @@ from jjq.cli.invocation import Invocation, confirm
 from jjq.cli.parsing import Command, Group, option
 from jjq.cli.progress import progress_bar
 from jjq.cli.usage import UsageError
+lazy from jjq import migration
 
 group = Group("cluster", "Inspect the brokers of a shared store.")
 
@@ -50,8 +49,6 @@ def migrate(cli: Invocation, directory: str, url: str, data: str | None) -> None
     Close the store everywhere first. Run the command again to resume after an interruption. Afterwards the directory
     keeps its files but no longer opens.
     """
-    from jjq import migration
-
     if not (data := data or os.environ.get("JJQ_DATA")):
         raise UsageError("say where the records go, as in --data s3://bucket/prefix")
     with progress_bar("migrate", quiet=cli.json) as progress:
@@ -71,8 +68,6 @@ def upgrade(cli: Invocation, yes: bool) -> None:
 
     Its first write or `jjq maintain` does the same. Earlier releases then refuse the store; see docs/upgrading.md.
     """
-    from jjq import migration
-
     location = cli.store_path()
     confirm(yes, "jjq 0.17.0 and earlier will no longer open this store, and this cannot be undone.")
     old_format, new_format = migration.upgrade(location)

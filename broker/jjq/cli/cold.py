@@ -1,7 +1,5 @@
 """`jjq cold`: history in object storage."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click
@@ -13,6 +11,8 @@ from jjq.cli.invocation import Invocation
 from jjq.cli.parsing import Group, option
 from jjq.cli.progress import progress_bar
 from jjq.errors import InvalidArgument
+lazy from jjq import recovery
+lazy from jjq.storage.bucket.object_url import check_url
 
 group = Group("cold", "Keep history in object storage.")
 _NOT_SET = "no cold store is set; run `jjq cold set URL`"
@@ -30,8 +30,6 @@ def set_url(cli: Invocation, url: str, adopt: bool) -> int:
     URL is an s3, gs, abfs, hdfs or file URL without credentials. Local copies stay until a topic's --local-retention or
     --local-retention-bytes is exceeded.
     """
-    from jjq.storage.bucket.object_url import check_url
-
     check_url(url)  # before creating a store
     with cli.open(create=True) as store:
         store.set_cold_store(url, adopt=adopt)
@@ -84,8 +82,6 @@ def restore(cli: Invocation, url: str, adopt: bool) -> int:
     Only metadata is downloaded. Consumers that retention waits for restart at the oldest record; other consumers and
     writers are not restored. If the store had tokens, a broker refuses every client until you create new ones.
     """
-    from jjq import recovery
-
     if isinstance(cli.store_path(), str):
         raise InvalidArgument("a bucket alone cannot restore a shared store; restore its PostgreSQL backup instead")
     with progress_bar("restore", quiet=cli.json) as progress:

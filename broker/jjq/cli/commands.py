@@ -1,8 +1,7 @@
 """The top-level command group, and shell completion."""
 
-from __future__ import annotations
-
 import click
+lazy from click.shell_completion import shell_complete
 
 import jjq
 from jjq.cli import (
@@ -43,8 +42,6 @@ def completion(_: Invocation, shell: str) -> int:
 
     Source the script from your shell's startup file.
     """
-    from click.shell_completion import shell_complete
-
     return shell_complete(root, {}, "jjq", COMPLETE_VARIABLE, f"{shell}_source")
 
 

@@ -1,7 +1,5 @@
 """The commands of `jjq topic` that correct rows."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import shlex

@@ -6,8 +6,6 @@ an exactly-once writer and retry unacknowledged batches. Each consumer reads all
 stopped.
 """
 
-from __future__ import annotations
-
 import abc
 import contextlib
 import json

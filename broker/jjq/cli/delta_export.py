@@ -1,7 +1,5 @@
 """`jjq export --format delta`: updates a Delta table, once or continuously."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import sys

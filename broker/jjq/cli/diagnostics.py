@@ -1,7 +1,5 @@
 """`jjq check` and `jjq bench`: a crash test and a quick benchmark."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import tempfile
@@ -16,6 +14,8 @@ from jjq.cli import arguments, output
 from jjq.cli.exits import DAMAGE, OK
 from jjq.cli.invocation import Invocation
 from jjq.cli.parsing import Command, option
+lazy from jjq.cli import crash_check
+lazy from jjq.cli.bench import measure
 
 
 def _parse_duration(text: str) -> float:
@@ -50,8 +50,6 @@ def check(cli: Invocation, no_kills: bool, **options: Any) -> int:
     Kills producers and consumers repeatedly, and verifies that every record arrives once, intact and in order.
     Uses a temporary store, or a temporary topic if --store is given.
     """
-    from jjq.cli import crash_check
-
     with _test_store(cli) as path:
         report = crash_check.check(path, kills=not no_kills, **options)
     cli.show(report.to_dict(), "\n".join(map(output.printable_text, str(report).splitlines())))
@@ -66,8 +64,6 @@ def bench(cli: Invocation, **options: Any) -> None:
 
     Uses a temporary store, or temporary topics if --store is given.
     """
-    from jjq.cli.bench import measure
-
     with _test_store(cli) as path:
         figures = list(measure(path, **options))
     rows = [

@@ -1,7 +1,5 @@
 """`jjq export`: writes a range of a topic as Parquet, JSON Lines or CSV, or its table as a Delta table."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys
@@ -12,6 +10,7 @@ from typing import IO, Any
 
 import click
 import pyarrow as pa
+lazy from pyarrow import csv, parquet
 
 import jjq
 from jjq.access.data_loss import ON_DATA_LOSS
@@ -311,8 +310,6 @@ def _open_destination(path: Path | None) -> Iterator[IO[bytes]]:
 
 
 def _write_parquet(schema: pa.Schema, batches: Iterable[pa.RecordBatch], stream: IO[bytes]) -> int:
-    from pyarrow import parquet
-
     if stream.isatty():
         raise UsageError("Parquet cannot be written to a terminal; name a file or redirect the output")
     records = 0
@@ -349,8 +346,6 @@ class _CsvEncoder:
         return self.rows(pa.record_batch({name: [name] for name in names}))
 
     def rows(self, batch: pa.RecordBatch) -> bytes:
-        from pyarrow import csv
-
         columns = [self._encode_column(column) for column in batch.columns]
         if len(columns) == 1 and columns[0].null_count:
             # With one column, a null gives a blank line, which most readers skip, so write empty text instead. With

@@ -1,7 +1,5 @@
 """The options that describe input files, shared by `jjq push` and `jjq topic create --schema-from`."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools
@@ -23,6 +21,8 @@ from jjq.loading.conventions import Conventions
 from jjq.loading.delta import require_deltalake
 from jjq.loading.delta_folder import TableFolder
 from jjq.loading.sources import InputSource, Notify, find_inputs
+lazy from jjq.loading.inference import infer_schema
+lazy from jjq.store.delta.location import DeltaLocation
 
 
 def _parse_delimiter(text: str) -> str:
@@ -139,8 +139,6 @@ def _could_be_a_value(path: Path | str) -> bool:
 
 def _delta_table_at(url: str) -> TableFolder:
     require_deltalake()
-    from jjq.store.delta.location import DeltaLocation
-
     location = DeltaLocation(url)
     try:
         has_log = bool(location.log_entries())
@@ -160,6 +158,4 @@ def schema_for(
         raise UsageError(f"--column names column {repeated_names[0]!r} twice; rename one")
     if not sources:
         return pa.schema(columns) if columns else None
-    from jjq.loading.inference import infer_schema
-
     return infer_schema(sources, notify, columns, conventions or Conventions(sources))

@@ -1,7 +1,5 @@
 """`jjq group`: Kafka's consumer groups."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

@@ -1,7 +1,5 @@
 """The global options of one run: which store to open and how to print results."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Sequence
@@ -12,6 +10,7 @@ import jjq
 from jjq.base.urls import is_database_url
 from jjq.cli import output
 from jjq.cli.usage import UsageError
+lazy from jjq.directory.root import directory_of
 
 DEFAULT_STORE = "jjq-data"
 NEEDS_DIRECTORY = "this command needs the store's directory; run it on the broker's host with --store DIR"
@@ -43,8 +42,6 @@ class Invocation:
         """Return the store's directory or database URL. Raises UsageError if a broker is selected."""
         if self.broker_url():
             raise UsageError(NEEDS_DIRECTORY)
-        from jjq.directory.root import directory_of  # a broker's clients do not load the backends
-
         location = self.store or os.environ.get("JJQ_STORE") or DEFAULT_STORE
         return location if is_database_url(location) else directory_of(location)
 

@@ -1,7 +1,5 @@
 """The text and JSON of Spark queries, Delta exports and other readers, for every command that lists them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The `job`, `demo` and `spark-jar` commands, which start the bundled Spark programs, and `job list`."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import shlex

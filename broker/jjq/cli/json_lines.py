@@ -4,8 +4,6 @@
 whole columns in Arrow. Unlike `columns/json_encoding.py`, both write maps as pairs, and neither needs msgspec.
 """
 
-from __future__ import annotations
-
 import functools
 import json
 import math

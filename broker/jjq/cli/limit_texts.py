@@ -1,7 +1,5 @@
 """Describes a topic's limits on retention and segments in words."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from jjq.base.clock import format_duration

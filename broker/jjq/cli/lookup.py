@@ -1,7 +1,5 @@
 """The command `get`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import click

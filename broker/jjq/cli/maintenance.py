@@ -1,12 +1,9 @@
 """`jjq backup`, `jjq restore`, `jjq verify`, `jjq repair` and `jjq maintain`."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import sys
 import time
-from typing import TYPE_CHECKING
 
 import click
 
@@ -18,10 +15,11 @@ from jjq.cli.output import count
 from jjq.cli.parsing import Command, option
 from jjq.cli.progress import progress_bar
 from jjq.cli.usage import UsageError
-
-if TYPE_CHECKING:
-    from jjq.reports import MaintenanceReport, Progress
-    from jjq.store import Store
+lazy from jjq import recovery
+lazy from jjq.reports import MaintenanceReport, Progress
+lazy from jjq.server import logs, maintainer
+lazy from jjq.server.settings import ServerSettings
+lazy from jjq.store import Store
 
 _BUSY_WAIT_S = 60.0
 
@@ -36,8 +34,6 @@ def backup(cli: Invocation, directory: str, check: bool, accept_loss: bool) -> N
     DIRECTORY must be new, empty or an earlier backup of this store, which is updated to match the store: records that
     were deleted since then leave the backup too. An interrupted run leaves the earlier backup usable.
     """
-    from jjq import recovery
-
     with progress_bar("backup", quiet=cli.json) as progress:
         report = recovery.backup(cli.store_path(), directory, progress, check=check, accept_loss=accept_loss)
     cli.show(report.to_dict(), "\n".join(map(output.printable_text, str(report).splitlines())))
@@ -55,8 +51,6 @@ def restore(cli: Invocation, backup: str) -> None:
 
     The store's directory must be new or empty. BACKUP may be read-only. To restore from a bucket, use `jjq cold restore`.
     """
-    from jjq import recovery
-
     with progress_bar("restore", quiet=cli.json) as progress:
         report = recovery.restore_backup(backup, cli.store_path(), progress)
     cli.show(report.to_dict(), "\n".join(map(output.printable_text, str(report).splitlines())))
@@ -66,8 +60,6 @@ def restore(cli: Invocation, backup: str) -> None:
 @option("--sample FRACTION", "Read only this fraction of the closed files, such as 10%.", arguments.fraction)
 def verify(cli: Invocation, sample: float | None) -> int:
     """Check a store's checksums, catalog and offsets."""
-    from jjq import recovery
-
     with progress_bar("verify", quiet=cli.json) as progress:
         if cli.broker_url() is None:  # by path, which works even if the store cannot be opened
             report = recovery.verify(cli.store_path(), progress, sample=sample)
@@ -84,8 +76,6 @@ def repair(cli: Invocation) -> int:
 
     Rebuilds the catalog if needed. Nothing is deleted.
     """
-    from jjq import recovery
-
     with progress_bar("repair", quiet=cli.json) as progress:
         report = recovery.repair(cli.store_path(), progress)
     cli.show(report.to_dict(), str(report))
@@ -166,9 +156,6 @@ def _maintain_fully(store: Store, progress: Progress | None, grace_us: int) -> M
 
 
 def _run_service(cli: Invocation, host: str, port: int | None) -> None:
-    from jjq.server import logs, maintainer
-    from jjq.server.settings import ServerSettings
-
     settings = ServerSettings(store=cli.store_path())
     logs.configure(settings)
     metrics = contextlib.nullcontext() if port is None else maintainer.serve_metrics(host, port)

@@ -1,21 +1,19 @@
 """Formatting of values, tables and JSON. rich is imported only for output to a terminal."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import IO, TYPE_CHECKING, Any
+from typing import IO, Any
+
+lazy from rich import table, text
+lazy from rich.console import Console, RenderableType
 
 from jjq.base.checks import counted, format_bytes
 from jjq.base.clock import EARLIEST_US, LATEST_US, format_iso, now_us
 from jjq.base.terminal import escape_controls as escape_controls
 from jjq.cli.exits import DAMAGE, OK
 from jjq.columns.json_values import jsonable as jsonable
-
-if TYPE_CHECKING:
-    from rich.console import RenderableType
 
 _AGES = ((86_400 * 2, 86_400, "d"), (3_600 * 2, 3_600, "h"), (60 * 2, 60, "min"))
 
@@ -125,8 +123,6 @@ class Table:
         return "\n".join("  ".join(row).rstrip() for row in zip(*columns, strict=True))
 
     def __rich__(self) -> RenderableType:
-        from rich import table, text
-
         columns = list(self._columns())
         headings = [
             table.Column(text.Text(cells[0]), justify="right" if numeric else "left") for cells, numeric in columns
@@ -151,8 +147,6 @@ def render(blocks: Iterable[Block]) -> str:
 
 
 def _render_styled(table: Table) -> str:
-    from rich.console import Console
-
     console = Console(width=1_000_000, height=1)  # rich would shorten IDs and numbers to fit the real width
     with console.capture() as capture:
         console.print(table)

@@ -1,7 +1,5 @@
 """Turns the result of `Store.stats` into the text and tables of `jjq stats` and `jjq top`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The click classes and decorators that commands are built from."""
 
-from __future__ import annotations
-
 import functools
 import re
 import sys

@@ -1,7 +1,5 @@
 """`jjq pipe`: pipes, which decode a topic of JSON, Avro or Protobuf into a table."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Mapping, Sequence
 from typing import Any

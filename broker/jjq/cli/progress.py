@@ -1,10 +1,10 @@
 """A progress bar on standard error, shown only on a terminal."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections.abc import Callable, Iterator
+
+lazy from rich import console, progress
 
 from jjq.cli.output import printable_text
 
@@ -17,8 +17,6 @@ def progress_bar(title: str, *, quiet: bool, in_bytes: bool = True) -> Iterator[
     if quiet or not sys.stderr.isatty():
         yield lambda *_: None
         return
-    from rich import console, progress
-
     bar = progress.Progress(
         progress.TextColumn("{task.description}", markup=False),
         progress.BarColumn(20),

@@ -1,7 +1,5 @@
 """`jjq publish` and `jjq subscribe`: publish/subscribe messaging."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Sequence

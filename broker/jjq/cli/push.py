@@ -1,7 +1,5 @@
 """`jjq push`: loads files or standard input into a topic."""
 
-from __future__ import annotations
-
 import os
 import random
 import re
@@ -38,6 +36,8 @@ from jjq.loading.delta_order import RepeatedKeys
 from jjq.loading.options import EmptyInput, ReadOptions
 from jjq.loading.sources import InputSource, Notify, describe_unused_name
 from jjq.model import PositionRange, Positions
+lazy from jjq.loading import exported
+lazy from jjq.loading.reader import check_text, read_tables
 
 _MIN_RECORDS_FOR_RATE = 1000  # below this, a rate mostly measures start-up time
 _MAX_TYPE_CHARS = 300  # a longer type would push the notes about it off the screen
@@ -197,8 +197,6 @@ def _create_topic(
 
     `metadata` has the command's options, of which `key` and `timestamp` must name columns of that schema.
     """
-    from jjq.loading.reader import check_text
-
     sources = conventions.sources
     timestamps = "broker" if metadata["timestamp"] is None else "producer"
     schema = None if sources[0].options.from_export else _infer_columns(conventions, columns, notify, metadata)
@@ -290,8 +288,6 @@ class TopicLoad:
 
     def tables(self) -> Iterator[tuple[pa.Table, str | None]]:
         """Yield each batch with the name of its key column."""
-        from jjq.loading.reader import read_tables
-
         schema = self.topic.schema
         if self.delete and schema is not None and not self.topic.key:
             raise UsageError(
@@ -332,8 +328,6 @@ class TopicLoad:
 
     def _to_plain_records(self, table: pa.Table) -> tuple[pa.Table, str | None]:
         """Convert a batch for a topic without a schema. Return it with its key column, which chooses the partitions."""
-        from jjq.loading import exported
-
         key = self.key
         if exported.has_export_columns(table.column_names):
             timestamps = self.timestamp is not None or self.topic.config.timestamps == "producer"
@@ -382,8 +376,6 @@ class TopicLoad:
 
     def stream(self) -> dict[str, Any]:
         """Check the text of all files, and then push each table as soon as it is read."""
-        from jjq.loading.reader import check_text
-
         rows_in_flight = 0
         written_ranges: list[PositionRange] = []
         try:

@@ -1,7 +1,5 @@
 """Printing of records as lines, JSON or a table."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable, Iterable

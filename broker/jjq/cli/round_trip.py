@@ -1,7 +1,5 @@
 """Stops an overwrite from CSV that would change cells merely because they were exported and loaded again."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterable
 from typing import NamedTuple

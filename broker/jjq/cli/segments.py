@@ -1,7 +1,5 @@
 """`jjq segment`: inspection of segment files."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

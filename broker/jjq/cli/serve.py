@@ -1,7 +1,5 @@
 """`jjq serve`: runs a broker."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path
@@ -14,6 +12,7 @@ from jjq.cli.invocation import DEFAULT_STORE, NEEDS_DIRECTORY, Invocation
 from jjq.cli.parsing import Command, option, setting_options
 from jjq.cli.usage import UsageError
 from jjq.server.settings import FIELDS, ServerSettings, is_size, load
+lazy from jjq.server import logs, run
 
 _METAVARS = {"Path": "FILE", "int": "N", "float": "SECONDS", "str": "TEXT"}
 
@@ -73,7 +72,6 @@ def serve(cli: Invocation, **flags: Any) -> None:
     Each setting can also come from the --config file or an environment variable such as JJQ_HTTP_PORT.
     """
     config = load_settings(cli, **flags)
-    from jjq.server import logs, run
 
     def announce(addresses: run.Addresses) -> None:
         store = config.location

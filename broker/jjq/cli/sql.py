@@ -1,7 +1,5 @@
 """`jjq sql`: queries topics with DuckDB."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 from pathlib import Path
@@ -20,6 +18,7 @@ from jjq.cli.json_lines import rows_of
 from jjq.cli.parsing import Command, option
 from jjq.cli.usage import UsageError
 from jjq.errors import JjqError
+lazy from jjq.store.sql.query import quote_name, require_duckdb
 
 _TABLE_ROWS = 1000
 _BATCH_ROWS = 1 << 16
@@ -55,8 +54,6 @@ def sql(
     A keyed topic has its current rows, and changes.NAME its records. A printed table ends after 1,000 rows. With FILE,
     --format or --json, all rows are written as by `jjq export`.
     """
-    from jjq.store.sql.query import quote_name, require_duckdb
-
     duckdb = require_duckdb()
     export = FileExport(file, file_format, raw=raw, overwrite=overwrite)
     with interrupt_on_sigterm(), warnings_to(notifier(as_json=cli.json)), cli.open() as store:

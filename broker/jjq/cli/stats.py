@@ -1,15 +1,18 @@
 """`jjq stats` and `jjq top`: store statistics."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select
 import sys
 import time
 from collections.abc import Iterator
+lazy import termios
+lazy import tty
 
 import click
+lazy from rich.console import Console
+lazy from rich.live import Live
+lazy from rich.text import Text
 
 import jjq
 from jjq.cli import arguments, output
@@ -74,13 +77,6 @@ def _take_snapshots(store: jjq.Store, topic: str | None) -> Iterator[Stats]:
 
 def _draw_until_quit(snapshots: Iterator[Stats], interval: float) -> Stats:
     """Draw snapshots on the alternate screen until the user quits. Returns the last one."""
-    import termios
-    import tty
-
-    from rich.console import Console
-    from rich.live import Live
-    from rich.text import Text
-
     with contextlib.ExitStack() as cleanup:
         cleanup.callback(termios.tcsetattr, sys.stdin, termios.TCSADRAIN, termios.tcgetattr(sys.stdin))
         tty.setcbreak(sys.stdin)

@@ -1,9 +1,7 @@
 """`jjq status`: the lag, state and problems of everything that reads a topic."""
 
-from __future__ import annotations
-
 import contextlib
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -13,9 +11,7 @@ from jjq.cli.invocation import Invocation
 from jjq.cli.job_tables import reader_blocks
 from jjq.cli.parsing import Command, option
 from jjq.errors import Forbidden, TopicDeleted, TopicNotFound
-
-if TYPE_CHECKING:
-    from jjq.store import Store
+lazy from jjq.store import Store
 
 
 @click.command(

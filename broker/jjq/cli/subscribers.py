@@ -1,7 +1,5 @@
 """`jjq subscriber`, `jjq pop` and `jjq peek`: durable cursors."""
 
-from __future__ import annotations
-
 import itertools
 import sys
 from typing import Any

@@ -1,7 +1,5 @@
 """`jjq tail`: prints the records of a topic, merged by time."""
 
-from __future__ import annotations
-
 import functools
 import heapq
 import logging

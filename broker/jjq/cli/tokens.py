@@ -1,7 +1,5 @@
 """`jjq token`: access tokens for a broker."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +13,7 @@ from jjq.cli.invocation import Invocation, confirm
 from jjq.cli.parsing import Group, option
 from jjq.cli.serve import config_option, load_settings
 from jjq.server.auth.tokens import ACTIONS, Token, TokenFile
+lazy from jjq.server.operations.shared_tokens import SharedTokens
 
 group = Group("token", "Create, list, rotate and revoke access tokens.")
 _duration = arguments.or_none(lambda text: parse_duration(text, "the duration"))
@@ -104,8 +103,6 @@ def _token_file(cli: Invocation, tokens: str | None, config: Path | None, *, cre
     if server.tokens is None:  # check that the directory is a store before writing tokens into it
         store = click.get_current_context().with_resource(server.open_store(create=create_store, maintenance=False))
         if is_database_url(server.store):
-            from jjq.server.operations.shared_tokens import SharedTokens  # loads the engine
-
             return SharedTokens(store)
     return TokenFile(server.tokens_file)
 

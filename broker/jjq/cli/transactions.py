@@ -1,7 +1,5 @@
 """`jjq transaction`: the open transactions of Kafka's producers."""
 
-from __future__ import annotations
-
 import click
 
 from jjq.cli import arguments, output

@@ -1,7 +1,5 @@
 """Usage errors, with suggestions for mistyped commands and options."""
 
-from __future__ import annotations
-
 import os
 import re
 

@@ -1,7 +1,5 @@
 """`jjq writer`: exactly-once writers, Spark queries and Delta exports."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Broker addresses, transport options, and explanations of failed connections."""
 
-from __future__ import annotations
-
 import os
 import re
 import socket

@@ -1,7 +1,5 @@
 """The backend of a store that a broker serves."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import IO, Any

@@ -1,7 +1,5 @@
 """The brokers that a client knows: those in its URL, and those that the cluster announces."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import threading
@@ -9,6 +7,7 @@ import time
 import weakref
 from dataclasses import replace
 from typing import Any
+lazy import ctypes
 
 import pyarrow as pa
 from pyarrow import flight
@@ -102,8 +101,6 @@ class BrokerLink(flight.FlightClient):  # type: ignore[misc] # pyarrow has no ty
 
 def leak(grpc_object: object) -> None:
     """Leaks a gRPC object. In a forked child, its destructor would wait for threads that do not exist."""
-    import ctypes
-
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(grpc_object))
 
 

@@ -1,7 +1,5 @@
 """A remote channel handle. The broker holds its consumer and its deliveries."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """The connection to a broker: requests, replies, errors and reconnection."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import logging

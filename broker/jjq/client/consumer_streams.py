@@ -1,7 +1,5 @@
 """Long DoExchange streams for the frequent requests of consumers. A message costs a third of a gRPC call."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import math

@@ -1,7 +1,5 @@
 """Lets a worker read planned slices from object storage without opening their store."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 
 import pyarrow as pa

@@ -4,8 +4,6 @@ Sealed files are immutable and the plan carries their checksums, so this needs n
 mount. Any problem with a file falls back to the broker.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging

@@ -1,7 +1,5 @@
 """Encodes a filter for a broker."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from jjq import wire

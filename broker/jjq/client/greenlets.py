@@ -1,7 +1,5 @@
 """Keeps gRPC's blocking calls from stopping all other greenlets in a program that gevent has patched."""
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Callable
 from typing import Any

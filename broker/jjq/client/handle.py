@@ -1,7 +1,5 @@
 """The base class of remote subscribers, channels and subscriptions."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from abc import abstractmethod

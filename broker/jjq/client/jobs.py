@@ -1,7 +1,5 @@
 """The jobs of a store that a broker serves."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from jjq.api.jobs import ExportRun, JobStats, QuerySource

@@ -1,7 +1,5 @@
 """A private copy of a stage's writes, since the caller may reuse its buffers once a write returns."""
 
-from __future__ import annotations
-
 import tempfile
 import weakref
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Looks up keys through a broker, with one request for up to 1 MiB of them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pyarrow as pa

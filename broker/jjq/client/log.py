@@ -1,7 +1,5 @@
 """Appends through a broker, over reusable DoPut streams that acknowledge each batch."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import threading

@@ -1,7 +1,5 @@
 """Uploads and downloads large objects through a broker, in chunks."""
 
-from __future__ import annotations
-
 import hashlib
 import tempfile
 from collections.abc import Iterator

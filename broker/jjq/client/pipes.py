@@ -1,7 +1,5 @@
 """The pipes of a store that a broker serves."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import asdict
 from typing import Any

@@ -1,7 +1,5 @@
 """A remote subscription. Messages wait in the broker until they are requested."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from typing import Any

@@ -1,7 +1,5 @@
 """Uploads over a DoPut stream that has a single reply."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterable
 from typing import Any

@@ -1,7 +1,5 @@
 """Reads tickets. In a cluster, each segment comes from the broker that caches it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Sends the small appends of any topics in one message, as Python values instead of Arrow batches."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Callable, Iterable

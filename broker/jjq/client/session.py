@@ -1,7 +1,5 @@
 """The state that all handles of one remote store share."""
 
-from __future__ import annotations
-
 import itertools
 import sys
 from collections import deque

@@ -1,7 +1,5 @@
 """Remote stages and commits. Rows travel by DoPut, and the broker writes the files."""
 
-from __future__ import annotations
-
 import collections
 import itertools
 import time

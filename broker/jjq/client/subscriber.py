@@ -1,7 +1,5 @@
 """A remote subscriber handle. It tracks its own polling position, so that a restarted broker can resume there."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 import threading

@@ -1,7 +1,5 @@
 """Reads a table whose rows the broker computes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The client's implementations of `TopicLog` and `TopicReader`."""
 
-from __future__ import annotations
-
 import bisect
 import contextlib
 from collections.abc import Callable, Iterator, Mapping, Sequence

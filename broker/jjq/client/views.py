@@ -1,7 +1,5 @@
 """The views of a store that a broker serves."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from jjq.api.views import ViewMode

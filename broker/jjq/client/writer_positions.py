@@ -1,7 +1,5 @@
 """The positions of the streaming writers of a store that a broker serves."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Conversion of values to bytes, and arrays built directly from buffers."""
 
-from __future__ import annotations
-
 import itertools
 from array import array
 from collections.abc import Iterable, Sequence

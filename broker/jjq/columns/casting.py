@@ -1,7 +1,5 @@
 """Lossless conversion of Arrow columns to a topic's types."""
 
-from __future__ import annotations
-
 import re
 import sys
 import uuid

@@ -1,7 +1,5 @@
 """Conversion of Python values to arrays, rejecting those that pyarrow would silently round, truncate or reinterpret."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 from collections.abc import Callable, Iterable, Mapping, Sequence, ValuesView

@@ -3,8 +3,6 @@
 It also has a few searches and sorts that are built on it.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 import pyarrow as pa

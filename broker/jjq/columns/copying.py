@@ -4,8 +4,6 @@ A copy converts to a column exactly as its original would, and is refused if its
 of unknown classes are not copied, since reading them could block.
 """
 
-from __future__ import annotations
-
 import array
 import contextlib
 import copy

@@ -4,8 +4,6 @@ The encoding is part of the stored format, and is specified in `docs/internals/f
 for single rows and for columns, and does not change when a key column is widened.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable, Iterator, Sequence

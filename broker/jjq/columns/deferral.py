@@ -3,8 +3,6 @@
 The header `jjq-not-before` holds the time in epoch microseconds, as ASCII digits. Writers may also set it directly.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from datetime import datetime, timedelta

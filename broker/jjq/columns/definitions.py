@@ -1,7 +1,5 @@
 """Schemas from frames, mappings, dataclasses and pydantic models."""
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import sys

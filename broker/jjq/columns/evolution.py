@@ -1,7 +1,5 @@
 """Schema changes. A topic's newest schema holds every value of its earlier ones, so files are never rewritten."""
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Iterable, Iterator

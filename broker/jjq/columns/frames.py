@@ -1,7 +1,5 @@
 """Conversion of frames and streams to Arrow tables, with their validation and sizes."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Mapping, ValuesView
 from typing import Any

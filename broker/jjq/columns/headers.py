@@ -1,7 +1,5 @@
 """Record headers, as (name, bytes) pairs and as an Arrow column."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

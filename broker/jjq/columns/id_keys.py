@@ -1,7 +1,5 @@
 """Recognises JSON objects whose keys are data, such as IDs, so that a map suits them better than a struct."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 

@@ -1,7 +1,5 @@
 """Formats a column of dates or timestamps in bulk, as `jsonable` formats each value."""
 
-from __future__ import annotations
-
 import pyarrow as pa
 
 from jjq.columns import compute as pc

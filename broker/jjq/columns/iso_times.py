@@ -3,11 +3,10 @@
 Each caller has its own policy for other spellings, nanoseconds, missing zones and text that `may_be_range`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from datetime import UTC, date, datetime, time
+lazy import zoneinfo
 
 import pyarrow as pa
 
@@ -61,8 +60,6 @@ def parse_iso(text: str) -> date | None:
     value = from_iso(match["local"] + (match["offset"] or ""))
     if not match["name"]:
         return value
-    import zoneinfo
-
     try:
         return value.replace(tzinfo=zoneinfo.ZoneInfo(match["name"]))
     except KeyError, OSError:

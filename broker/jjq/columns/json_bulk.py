@@ -1,10 +1,9 @@
 """Parses many JSON objects in one call to `pyarrow.json`, with guards against the values that it would misread."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pyarrow as pa
+lazy from pyarrow import json as arrow_json
 
 from jjq.columns import compute as pc
 from jjq.columns.buffers import binary_array
@@ -22,8 +21,6 @@ def parse_objects(texts: pa.Array, schema: pa.Schema, parse_times: ParseTimes = 
     Returns None if any text is null, invalid or unusual, and for a schema with decimals, maps, binary, times of day
     or durations. `parse_times` converts the text of each date or timestamp column, and declines by raising ValueError.
     """
-    from pyarrow import json as arrow_json
-
     if not len(texts) or texts.null_count:
         return None
     try:

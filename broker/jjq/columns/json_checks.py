@@ -4,8 +4,6 @@ The checks run on converted values, because bytes, numbers from JSON and other v
 corrections are not checked, so that stored rows can always be copied. Neither is a delete, which may repeat such a row.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any
 

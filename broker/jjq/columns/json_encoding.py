@@ -1,7 +1,5 @@
 """Encodes rows as JSON objects, in the forms of `jsonable` except that maps are objects. Needs msgspec."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Mapping, Sequence
 from typing import Any

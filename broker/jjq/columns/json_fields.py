@@ -3,8 +3,6 @@
 The field's metadata marks it, so that any other text field still refuses a dict.
 """
 
-from __future__ import annotations
-
 import json
 import pickle
 from collections.abc import Iterable, Mapping, Sequence

@@ -4,8 +4,6 @@
 and declines all others. It needs msgspec, which the core install lacks.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Encodes the structs of a frame as JSON, where the topic has a JSON field. Polars holds dicts as structs."""
 
-from __future__ import annotations
-
 import logging
 from typing import Any
 

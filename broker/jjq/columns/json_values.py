@@ -1,7 +1,5 @@
 """Conversion between JSON and column values, shared by the CLI and the HTTP API."""
 
-from __future__ import annotations
-
 import base64
 import datetime as dt
 import json

@@ -1,7 +1,5 @@
 """Record keys from a column. A key is the value's text, which must not change when the column is widened."""
 
-from __future__ import annotations
-
 from decimal import Decimal
 from typing import Any
 

@@ -5,8 +5,6 @@ empty lists or objects, can get any item type or become a struct. Neither change
 the stored values are checked first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 import pyarrow as pa

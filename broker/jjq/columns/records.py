@@ -1,7 +1,5 @@
 """Conversion of Arrow rows to Record objects and pandas frames, and record sizes."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools
@@ -10,6 +8,7 @@ from itertools import repeat
 from typing import Any, cast
 
 import pyarrow as pa
+lazy import pandas as pd
 
 from jjq.base.checks import MAX_INT, estimate_bytes
 from jjq.classes.json_dicts import with_json_names
@@ -171,8 +170,6 @@ def _would_round(column: pa.ChunkedArray) -> bool:
 
 
 def _to_series(column: pa.ChunkedArray) -> Any:
-    import pandas as pd
-
     try:
         return column.to_pandas(integer_object_nulls=_would_round(column))
     except ValueError:

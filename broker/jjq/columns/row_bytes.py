@@ -1,7 +1,5 @@
 """Turns rows of any column types into bytes or hashes, so that they can be compared as single values."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import pyarrow as pa

@@ -5,8 +5,6 @@ the usual Python type for each column and passes every other value to `to_array`
 and values never become source text.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Conversion of Python rows to a topic's columns."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import operator

@@ -4,8 +4,6 @@ The physical columns in a file are `_timestamp`, `_key`, `_headers`, then the to
 the single column `value: binary`.
 """
 
-from __future__ import annotations
-
 # pyarrow imports this on its first conversion, which fails if the main thread has already exited.
 import concurrent.futures.thread  # noqa: F401
 import difflib

@@ -1,7 +1,5 @@
 """Parsing of column type names for the CLI and the HTTP API."""
 
-from __future__ import annotations
-
 import re
 
 import pyarrow as pa

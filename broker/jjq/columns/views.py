@@ -3,8 +3,6 @@
 Before version 24, pyarrow cannot compute `nbytes` of a view. It also cannot decode a dictionary of views.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pyarrow as pa

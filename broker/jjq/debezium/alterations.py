@@ -1,7 +1,5 @@
 """Infers ALTER TABLE from the columns of successive events. A database sends no events for the rows that it rewrites."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Gives an Avro record the schema and payload that Kafka Connect's JsonConverter would have written."""
 
-from __future__ import annotations
-
 import base64
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Puts a batch of events in order, and turns them into complete rows and deletes."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Column types as the `cdc` job's flag --columns declares them."""
 
-from __future__ import annotations
-
 import re
 
 from jjq.columns.schema import MAX_DIGITS

@@ -1,7 +1,5 @@
 """Decodes the key and value of a Debezium record, with or without the schema envelope."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -5,8 +5,6 @@ rows for a while. Each record names its event in a header. That identifies the d
 and an event that Debezium sends again after a restart, which must have the same result as the first time.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections.abc import Collection, Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Notes on where the output may differ from the source table."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple

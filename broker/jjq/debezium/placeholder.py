@@ -1,7 +1,5 @@
 """The placeholder that Debezium sends for a large value that an update did not change, in the form of each type."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Where an event is in its database's log, which shows whether Debezium is repeating it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """The decoder of Debezium pipes. Beyond JSON envelopes, it takes Avro, flattened events and columns declared in Arrow."""
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter
 from collections.abc import Iterable

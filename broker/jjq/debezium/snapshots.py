@@ -4,8 +4,6 @@ It does so if Kafka Connect dies before it first saves its offsets. No event the
 between the two snapshots. jjq cannot delete them either: a snapshot may have a filter, which its events do not show.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Detects type changes that made the database convert its existing rows. It sends no events for those rows."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import re

@@ -1,7 +1,5 @@
 """Chooses the columns of Avro fields that were renamed, as their `aliases` declare."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 

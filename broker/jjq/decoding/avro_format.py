@@ -1,13 +1,12 @@
 """Avro values in Confluent's framing: a zero byte, the schema's ID in four bytes, and the encoded value."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import pyarrow as pa
+lazy import fastavro
 
 from jjq.columns.coercion import CONVERSION_ERRORS
 from jjq.columns.schema import check_schema
@@ -36,8 +35,6 @@ class _AvroReader:
         names: FieldNamer | None,
     ) -> None:
         require_extra("avro")
-        import fastavro
-
         self.table = table
         try:
             plain_schema, (self.type, self._convert), self.unions = translate(

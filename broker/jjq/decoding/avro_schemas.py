@@ -4,8 +4,6 @@ The plain schema has the same encoding. It has no logical types, because fastavr
 slow for times. Each branch of a union is wrapped in a record, because fastavro does not say which one it has read.
 """
 
-from __future__ import annotations
-
 import itertools
 import struct
 import uuid

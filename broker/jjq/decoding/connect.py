@@ -1,7 +1,5 @@
 """Kafka Connect's JSON envelope, whose schema declares the types of the payload and the units of its times."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

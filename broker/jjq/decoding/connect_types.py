@@ -4,8 +4,6 @@ Change capture reads values *exactly*: one that would change is an error. Other 
 checks to `RowCollector`, which may widen a column or rescue the value.
 """
 
-from __future__ import annotations
-
 import base64
 import decimal
 import re

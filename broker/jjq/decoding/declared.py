@@ -1,7 +1,5 @@
 """The types that a writer's schema declares, each with the function that gives a parsed value that type."""
 
-from __future__ import annotations
-
 import enum
 from decimal import Decimal
 from typing import Any, NamedTuple

@@ -1,12 +1,10 @@
 """`Decoder`, which turns a batch of keys and values into rows, deletes and rejected records."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Sequence
 from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pyarrow as pa
 
@@ -32,9 +30,7 @@ from jjq.decoding.sizes import SizeLimit
 from jjq.decoding.values import Converters
 from jjq.errors import InvalidArgument
 from jjq.pipe_settings import PROTOBUF, Decoding
-
-if TYPE_CHECKING:
-    from jjq.decoding.protobuf_format import ProtobufFormat
+lazy from jjq.decoding.protobuf_format import ProtobufFormat
 
 _MAX_PREFIX_BYTES = 100
 _INFERENCE_PASSES = 4  # enough for a field to go from dates through both kinds of time to text
@@ -81,8 +77,6 @@ class Decoder:
     @cached_property
     def _protobuf(self) -> ProtobufFormat:
         require_extra(PROTOBUF)
-        from jjq.decoding.protobuf_format import ProtobufFormat
-
         return ProtobufFormat(self._settings, self._registry, self.field_names, self.history, self._ignore_new)
 
     @property

@@ -1,7 +1,5 @@
 """The optional libraries that formats need."""
 
-from __future__ import annotations
-
 import importlib
 
 from jjq.base.extras import install_advice

@@ -4,8 +4,6 @@
 follows the ID 0, which no schema has. Its own first byte, a one, would be too common in data that has no schema.
 """
 
-from __future__ import annotations
-
 import uuid
 
 import pyarrow as pa

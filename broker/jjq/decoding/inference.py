@@ -1,7 +1,5 @@
 """Finds the types that hold decoded values. Stored types gain fields or widen, unless they are provisional."""
 
-from __future__ import annotations
-
 import functools
 from collections import Counter
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """JSON values, optionally in Kafka Connect's envelope or after a schema registry's prefix."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json

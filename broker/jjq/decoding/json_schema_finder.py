@@ -1,7 +1,5 @@
 """Fetches the JSON Schemas of records. JSON can be decoded without them, so a registry's failure is only a warning."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection
 

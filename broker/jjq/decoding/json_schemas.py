@@ -4,8 +4,6 @@ A JSON Schema can be open, recursive and very wide, so the values still decide w
 validated. A `$ref` is only looked up among the documents that the registry has sent, and never fetched from its URL.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Collection, Iterable, Iterator, Sequence

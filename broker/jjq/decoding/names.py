@@ -1,7 +1,5 @@
 """The columns that have a special meaning in decoding."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Sequence
 from dataclasses import dataclass

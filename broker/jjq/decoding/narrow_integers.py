@@ -1,7 +1,5 @@
 """Keeps the type of a declared integer column whose Protobuf field is wider."""
 
-from __future__ import annotations
-
 import pyarrow as pa
 
 from jjq.columns.evolution import can_represent

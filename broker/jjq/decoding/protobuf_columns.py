@@ -4,8 +4,6 @@ ptars only splits one level of messages into numbers and bytes, with a flat desc
 one, it would drop extensions and defaults, alter some dates, and panic on editions. Everything else is done on arrays.
 """
 
-from __future__ import annotations
-
 import functools
 import json
 import re

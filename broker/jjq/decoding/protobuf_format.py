@@ -4,8 +4,6 @@ Google's parser reads each message and writes it again. That rejects malformed o
 resolves repeated map keys and oneof members, before `protobuf_columns` converts the batch.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

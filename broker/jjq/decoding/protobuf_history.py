@@ -5,8 +5,6 @@ Kafka Connect numbers fields by position. If version 1 has `fax = 2`, version 2 
 A generation also ends when its field moves to another number.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any

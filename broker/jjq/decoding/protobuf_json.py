@@ -1,7 +1,5 @@
 """Protobuf's JSON form, extended to the valid messages that have none."""
 
-from __future__ import annotations
-
 import base64
 import json
 from typing import Any

@@ -3,8 +3,6 @@
 That text has one statement on each line. The repairs keep the line numbers, and the meaning of a valid file.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
 

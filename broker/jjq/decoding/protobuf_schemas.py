@@ -4,8 +4,6 @@ protoc runs in its own process, so that a schema cannot crash or hang the broker
 include folders.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import importlib

@@ -1,7 +1,5 @@
 """Reads and checks the setting `proto`. Only the caller's process reads files; a broker gets their content."""
 
-from __future__ import annotations
-
 import base64
 import os
 from dataclasses import replace
@@ -15,6 +13,10 @@ from jjq.base.single_columns import unwrap_column
 from jjq.decoding.extras import require_extra
 from jjq.errors import Hint, InvalidArgument
 from jjq.pipe_settings import Decoding
+lazy from jjq.decoding.declared import NewFieldMode
+lazy from jjq.decoding.protobuf_format import MessageReader
+lazy from jjq.decoding.protobuf_history import FieldHistory
+lazy from jjq.decoding.protobuf_schemas import from_text
 
 _IMPORTS = Hint(*(f"give the folders of its imports in {way}" for way in ("proto_path", "--proto-path", "proto_path")))
 
@@ -53,11 +55,6 @@ def with_compiled_proto[Settings: Decoding](
     if settings.proto is None:
         return settings
     require_extra("protobuf")
-    from jjq.decoding.declared import NewFieldMode
-    from jjq.decoding.protobuf_format import MessageReader
-    from jjq.decoding.protobuf_history import FieldHistory
-    from jjq.decoding.protobuf_schemas import from_text
-
     new_field_mode = NewFieldMode.IGNORED if ignore_new else NewFieldMode.TYPED
     try:
         schema = from_text(settings.proto)

@@ -1,7 +1,5 @@
 """Fetches schemas from a registry with Confluent's REST interface. Credentials come only from the environment."""
 
-from __future__ import annotations
-
 import base64
 import concurrent.futures
 import contextlib

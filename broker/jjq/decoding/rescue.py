@@ -1,7 +1,5 @@
 """`on_error="rescue"`: keeps a row, and sets the values that do not fit aside, as JSON by path."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Collects the rows of one batch, and extends their schema within a limit."""
 
-from __future__ import annotations
-
 import bisect
 import contextlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence

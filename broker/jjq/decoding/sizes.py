@@ -1,7 +1,5 @@
 """Limits a batch by its decoded size. A null takes as much space as a value, so sparse records can grow a hundredfold."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import cached_property
 

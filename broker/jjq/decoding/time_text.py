@@ -1,7 +1,5 @@
 """Text for the dates and times of Kafka Connect that no Arrow or Python type holds."""
 
-from __future__ import annotations
-
 from datetime import date, timedelta
 
 _DAY_NS = 86_400 * 10**9

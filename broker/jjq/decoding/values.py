@@ -1,7 +1,5 @@
 """Converts decoded values to a column's type. Unlike a direct write, it accepts the forms that producers often use."""
 
-from __future__ import annotations
-
 import json
 import re
 import zoneinfo

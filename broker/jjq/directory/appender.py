@@ -1,7 +1,5 @@
 """Appends to the partition logs of a directory store."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Callable, Collection, Sequence

@@ -1,7 +1,5 @@
 """Keeps the spare copy of the catalog, from which repair takes what no other file records, such as cursors."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sqlite3

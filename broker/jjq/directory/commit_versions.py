@@ -1,7 +1,5 @@
 """Records the versions of a directory's commits, which include the active files of the partitions that they skip."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Mapping, Sequence

@@ -10,8 +10,6 @@
 | `channels/<id>/ring` | Also locked by the process that watches the channel |
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import struct

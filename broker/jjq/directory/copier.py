@@ -1,7 +1,5 @@
 """Copies sealed files for a draft: as hard links, and as aliases of their objects if they are archived."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Sequence

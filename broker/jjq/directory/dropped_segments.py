@@ -1,7 +1,5 @@
 """Finds the files of records that have left the log, for reads that were planned before."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

@@ -5,8 +5,6 @@ pass could see a push and miss an earlier write. If it finds a push that began d
 the pushes that begin during that one. It keeps whatever the first pass saw, so a wrong clock cannot hide a record.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from jjq.base.clock import now_us

@@ -3,8 +3,6 @@
 Only files that jjq certainly created are removed. The caller holds the maintenance lock.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Callable, Iterator, Sequence

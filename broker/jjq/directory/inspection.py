@@ -1,7 +1,5 @@
 """The checks of `verify` that apply to the store directory instead of to records."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 The catalog is queried again for each file, so that files added by concurrent writers are recognised.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path

@@ -3,8 +3,6 @@
 A key is a path relative to the store, as the catalog's garbage table holds it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

@@ -5,8 +5,6 @@ reason move to a folder for their writer, which is read again only after that wr
 Those of a replaced topic that a `history` keeps move to a folder for that topic, and return when it is deleted.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import hashlib

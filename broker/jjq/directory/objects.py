@@ -1,7 +1,5 @@
 """Large objects in a store directory: `objects/<first two digits>/<SHA-256>`."""
 
-from __future__ import annotations
-
 import contextlib
 import uuid
 from collections.abc import Iterator

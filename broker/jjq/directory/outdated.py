@@ -3,8 +3,6 @@
 Each file is examined before the catalog is asked about it, so concurrent writers cause no false alarm.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

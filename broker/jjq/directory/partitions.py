@@ -1,7 +1,5 @@
 """Exclusive access to several partitions, for commits and topic changes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Self
 

@@ -4,8 +4,6 @@ The catalog's copy spares planning from opening many files, and outlasts evictio
 and checksum, so they also cover the copies that a correction takes over.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The copies and repairs that a store has been through. A backup uses them to tell lost records from deleted ones."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ Writers leave a *margin* free, in which maintenance rewrites files. Other progra
 *reserve file* also holds some space, and shrinks whenever the catalog would otherwise have none.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

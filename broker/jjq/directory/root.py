@@ -1,7 +1,5 @@
 """Creates, validates and upgrades a store directory."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import hashlib

@@ -1,7 +1,5 @@
 """Reads and checks the segment files of a partition for maintenance, verification and repair."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Callable, Iterator

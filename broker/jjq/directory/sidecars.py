@@ -4,8 +4,6 @@ The `<uuid>.json` beside a sealed file is a staging marker (awaiting a commit), 
 is in progress) or a sidecar (it has finished). A manifest, `links/<transaction>.json`, describes a commit.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Iterator, Mapping, Sequence

@@ -3,8 +3,6 @@
 Each staged file has a `.json` marker beside it, by which maintenance recognises files that were never committed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging

@@ -4,8 +4,6 @@ Readers hold no locks. They read the catalog and then the active file's index, a
 between.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Sequence
 from dataclasses import replace

@@ -3,8 +3,6 @@
 The check comes before the write, so a refusal leaves no torn file, and the margin of `reserve.py` stays free.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

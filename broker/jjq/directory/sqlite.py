@@ -4,8 +4,6 @@ Writers queue on a lock file, because SQLite's busy handler polls, which costs 1
 eight processes. Reads fetch all rows at once, so that no reader blocks a checkpoint of the write-ahead log.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import errno

@@ -1,7 +1,5 @@
 """The tables, indexes and triggers that a SQLite catalog gains without a new format number."""
 
-from __future__ import annotations
-
 import re
 import sqlite3
 

@@ -1,13 +1,12 @@
 """Opens a directory store and assembles its parts."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import IO, Self
+lazy import tempfile
 
 from jjq.base.clock import now_us
 from jjq.catalog.base import Catalog
@@ -39,6 +38,9 @@ from jjq.storage.topic_cache import TopicCache
 from jjq.storage.upkeep import Housekeeping, Inspection, MaintenanceRun
 from jjq.system import files
 from jjq.system.platform import boot_id
+lazy from jjq.directory.archive.archiver import Archiver
+lazy from jjq.directory.housekeeping import DirectoryHousekeeping
+lazy from jjq.directory.inspection import DirectoryInspection
 
 _PROBE_BYTES = 4096
 
@@ -183,16 +185,11 @@ class DirectoryStorage:
         return PartitionFiles(directory, topic, partition, metadata, self.boot_id, self.cold.objects, self.sink)
 
     def housekeeping(self, run: MaintenanceRun) -> Housekeeping:
-        from jjq.directory.archive.archiver import Archiver  # these load on first use, to keep `import jjq` fast
-        from jjq.directory.housekeeping import DirectoryHousekeeping
-
         self._reserve.make_room()
         archiver = Archiver(self.path, self.catalog, self.cold, self.objects, run)
         return DirectoryHousekeeping(self.path, self.catalog, self.logs, run, archiver)
 
     def inspection(self, report: VerifyReport) -> Inspection:
-        from jjq.directory.inspection import DirectoryInspection
-
         return DirectoryInspection(self.path, self.catalog, report)
 
     def figures(self, topic_id: str | None) -> None:
@@ -228,8 +225,6 @@ class DirectoryStorage:
         return usage.f_bavail * usage.f_frsize
 
     def temporary_file(self) -> IO[bytes]:
-        import tempfile  # slow to import, and only brokers need it
-
         return tempfile.TemporaryFile(dir=self.path)
 
     def probe(self) -> None:

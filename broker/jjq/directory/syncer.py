@@ -1,7 +1,5 @@
 """The background thread that syncs topics with `sync='interval'`."""
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

@@ -1,7 +1,5 @@
 """`topic.json`: a copy of a topic's catalog metadata, kept beside its data in case the catalog is lost."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from pathlib import Path

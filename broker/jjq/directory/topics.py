@@ -1,7 +1,5 @@
 """Creates, changes and deletes the topics of a directory store. A change locks all partitions."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import logging

@@ -9,8 +9,6 @@ therefore holds its shared lock on the `topics` directory instead, which even a 
 orders that exchange and the upgrade, so an upgrade that finds `store.lock` taken has found an earlier release.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 from collections.abc import Callable

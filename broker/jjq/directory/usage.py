@@ -4,8 +4,6 @@ A directory is listed again only after it has changed, and a finished file is me
 therefore costs a `stat` for each directory and for each file that may still grow.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

@@ -4,8 +4,6 @@ Appends write the active file's index. Every other change closes that file or wr
 kernel queues a notification before the write returns, so a check reads only the indexes that have one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

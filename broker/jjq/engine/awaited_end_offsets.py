@@ -1,7 +1,5 @@
 """Waits until partitions grow, for callers that read the records elsewhere, such as Spark's driver."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """The embedded backend. Maintenance, repair and statistics load on first use, to keep `import jjq` fast."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -70,6 +68,12 @@ from jjq.storage.coordinator import Registration
 from jjq.storage.lifecycle import keeping_format
 from jjq.storage.objects import ObjectUpload
 from jjq.storage.stage_writer import check_description
+lazy from jjq.engine.maintenance.retention import warn_unknown_waits
+lazy from jjq.engine.maintenance.run import maintain
+lazy from jjq.engine.maintenance.vacuum import vacuum
+lazy from jjq.engine.redaction.restarts import redaction_steps
+lazy from jjq.engine.stats import stats
+lazy from jjq.engine.verify import verify
 
 
 class Engine(Backend):
@@ -137,8 +141,6 @@ class Engine(Backend):
         if "history" in settings or "properties" in settings:
             hidden_topics.reinstate_covered(self.context, topic.row)
         if "retention_waits" in settings:
-            from jjq.engine.maintenance.retention import warn_unknown_waits
-
             warn_unknown_waits(self.context.catalog, topic.row)
         return topic
 
@@ -175,8 +177,6 @@ class Engine(Backend):
         return was_erased
 
     def vacuum(self, name: str, hours: float) -> None:
-        from jjq.engine.maintenance.vacuum import vacuum
-
         vacuum(self.context, name, hours)
 
     def redact(
@@ -187,8 +187,6 @@ class Engine(Backend):
         only_count: bool,
         authorize: Callable[[TopicRow], object] = bool,
     ) -> Iterator[RedactionStep]:
-        from jjq.engine.redaction.restarts import redaction_steps
-
         self.context.check_open(write=True)
         return redaction_steps(self.context, name, where, columns, only_count, authorize)
 
@@ -373,15 +371,11 @@ class Engine(Backend):
         return self.context.now_us()
 
     def stats(self, topic: str | None, *, with_space: bool = True) -> dict[str, Any]:
-        from jjq.engine.stats import stats
-
         return stats(self.context, topic, with_space=with_space)
 
     def maintain(
         self, progress: Progress | None, grace_us: int | None, optimized_id: str | None = None
     ) -> MaintenanceReport:
-        from jjq.engine.maintenance.run import maintain
-
         report = maintain(self.context, progress, grace_us=grace_us, optimized_id=optimized_id)
         self.context.release_removed_files()
         return report
@@ -402,8 +396,6 @@ class Engine(Backend):
         self.context.start_scheduler(MaintenanceScheduler.try_start)
 
     def verify(self, progress: Progress | None, sample: float | None) -> VerifyReport:
-        from jjq.engine.verify import verify
-
         return verify(self.context, progress, sample=sample)
 
     # Operations for brokers

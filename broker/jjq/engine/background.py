@@ -1,7 +1,5 @@
 """A broker's pipes and maintenance as named duties, which it can divide among its processes."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

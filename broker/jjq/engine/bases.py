@@ -4,8 +4,6 @@ They get its rows at their offsets, with gaps, as from a compacted topic in Kafk
 module also finds positions and counts lag in such a log.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 

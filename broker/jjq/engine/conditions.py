@@ -6,8 +6,6 @@ and those of a large commit are kept on disk.
 In a topic without a key, an overwrite that appends is compared only with other overwrites.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections import Counter

@@ -1,7 +1,5 @@
 """Remembers which segments a change to their topic closed early, so that `retention_segments` does not count them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

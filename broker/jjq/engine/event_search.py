@@ -1,7 +1,5 @@
 """Reads only the records of some event types."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pyarrow as pa

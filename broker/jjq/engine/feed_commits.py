@@ -1,7 +1,5 @@
 """Finds which version has a topic's records, and when they became visible; see decision 95."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """Reads what the catalog knows of a table's past: its versions, and where it ended at a time."""
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import json

@@ -12,8 +12,6 @@ Reads of ranges and tables are scans, in `scans/`. Consumers that have caught up
 take batches from the tail cache, and return here after anything unusual.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections.abc import Callable, Iterator, Sequence

@@ -4,8 +4,6 @@ A reader checks that entry before it uses a buffer that is `RECHECK_S` old, and 
 returns.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The statistics behind `Store.stats`, `jjq stats` and `jjq top`."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The engine's implementation of `TopicLog`, and the topic handles built on it."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path

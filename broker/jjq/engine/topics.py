@@ -1,7 +1,5 @@
 """Finds, creates, alters, empties and deletes topics. A change locks all partitions and closes their active files."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import shlex

@@ -4,8 +4,6 @@ Verification changes nothing. It works on read-only stores and beside writers: i
 during the check, its offsets are looked up again.
 """
 
-from __future__ import annotations
-
 import functools
 import random
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """The positions of an embedded store's streaming writers."""
 
-from __future__ import annotations
-
 import logging
 import uuid
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The columns and nested fields that a predicate names, and the types in which they are compared."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 

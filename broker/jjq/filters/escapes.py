@@ -1,7 +1,5 @@
 """Spark's escapes in quoted text. Spark drops the backslash of an unknown escape, whereas standard SQL keeps it."""
 
-from __future__ import annotations
-
 import functools
 import logging
 import re

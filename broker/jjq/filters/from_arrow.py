@@ -4,8 +4,6 @@ pyarrow cannot list the parts of an expression. Its pickled form is an IPC file,
 order and whose columns have the constants.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any

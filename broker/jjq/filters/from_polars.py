@@ -4,8 +4,6 @@ Polars has no stable way to ask for an expression's operator. It is found by bui
 expression's inputs and comparing the two.
 """
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Mapping
 from typing import Any

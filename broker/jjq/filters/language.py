@@ -1,7 +1,5 @@
 """The entry to the parser, whose dependency is optional."""
 
-from __future__ import annotations
-
 from types import ModuleType
 
 from jjq.base.extras import install_advice

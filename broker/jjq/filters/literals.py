@@ -3,8 +3,6 @@
 Functions raise ValueError for anything whose result could differ from Spark's.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import math
 import re

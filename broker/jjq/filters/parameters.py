@@ -4,8 +4,6 @@ This happens in the caller's process and without the parser, so it needs no extr
 Only lists that would make the text too long stay beside it; see `value_lists`.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import re
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Translation of Spark SQL to predicates. This module and sqlglot are imported on first use."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import replace

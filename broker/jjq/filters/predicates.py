@@ -4,8 +4,6 @@ Negation occurs only in the leaves, so a null result can be treated as false at 
 itself and is larger than all other numbers, and the two zeros are equal.
 """
 
-from __future__ import annotations
-
 import bisect
 import functools
 import operator

@@ -1,7 +1,5 @@
 """Reads a filter's columns first, so that the other columns are read only for the batches that have a match."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 

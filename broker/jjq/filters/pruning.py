@@ -1,7 +1,5 @@
 """Skipping of the partitions, files and batches in which a predicate cannot be true."""
 
-from __future__ import annotations
-
 import bisect
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Conditions on 32-bit floats, for which Spark widens the column and DuckDB rounds the literal."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import pyarrow as pa

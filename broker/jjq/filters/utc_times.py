@@ -1,7 +1,5 @@
 """Gives a filter UTC as its session time zone, by adding the zone to the times that need one."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from typing import Any

@@ -4,8 +4,6 @@ A `Constant` is a kind and a JSON value, such as `("date", "2024-05-01")`. In a 
 literal in the text. A longer filter has `IN (?)` for each list, and its `ValueList`s travel beside the text.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

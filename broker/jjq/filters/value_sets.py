@@ -1,7 +1,5 @@
 """Predicates for equality with any of a million values or rows, which stay in Arrow arrays."""
 
-from __future__ import annotations
-
 import bisect
 from collections.abc import Sequence
 from dataclasses import dataclass

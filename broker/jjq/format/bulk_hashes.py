@@ -4,8 +4,6 @@ A CRC is linear: that of a key is the CRC of as many zeros, XOR one table entry 
 the byte and on its distance from the key's end, so all keys are hashed together, one distance at a time.
 """
 
-from __future__ import annotations
-
 import numpy as np
 import pyarrow as pa
 

@@ -10,8 +10,6 @@ its partition. Here, a correction removes `c` and `f`, and updates `d`:
     after           a  b  D  e  g     `successor_bounds` is [4, 6), and `successor_mask` is 1 0
 """
 
-from __future__ import annotations
-
 import bisect
 import itertools
 from collections import Counter

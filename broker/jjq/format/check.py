@@ -1,7 +1,5 @@
 """Full verification of a sealed file. Checks raise DamagedSegment at the first fault, or FileNotFoundError."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -4,8 +4,6 @@ A message has one checksum, however large it is. Consumers read about a megabyte
 every read would be quadratic in its size. The cache is per process because file readers do not outlive a read.
 """
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

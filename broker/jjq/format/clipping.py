@@ -4,8 +4,6 @@ Arrow pads each buffer of a slice with what follows it in the parent array: up t
 belong to another segment or partition, so they would outlive their own record.
 """
 
-from __future__ import annotations
-
 import pyarrow as pa
 
 

@@ -7,8 +7,6 @@ index of fixed-width *entries*. See `docs/internals/file-format.md`.
 All checksums are CRC32C (RFC 3720).
 """
 
-from __future__ import annotations
-
 import functools
 import struct
 from binascii import a2b_base64, b2a_base64

@@ -1,7 +1,5 @@
 """The topic metadata that encoding and appending need."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """The fields of structs, which are read and have statistics as if they were columns. Lists and maps stay whole."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Iterable, Iterator, Sequence

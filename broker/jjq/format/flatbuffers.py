@@ -4,8 +4,6 @@ The layouts follow Message.fbs, File.fbs and Schema.fbs of the Arrow columnar fo
 flatbuffers, and scalars are read or patched here.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from typing import Any, NamedTuple

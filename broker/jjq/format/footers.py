@@ -1,7 +1,5 @@
 """Builds the footer of an Arrow IPC file whose batches were written one by one."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 

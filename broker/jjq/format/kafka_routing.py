@@ -5,8 +5,6 @@ Their hashes differ from jjq's, so a push or delete would miss the key's earlier
 older handle learns of it as it learns of new partitions: its append fails with MorePartitions, and it refreshes.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from jjq.model import TopicRow

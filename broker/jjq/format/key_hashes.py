@@ -4,8 +4,6 @@ NumPy hashes large batches if it is installed. It is optional because pyarrow im
 would double the time of `import jjq` in a minimal installation.
 """
 
-from __future__ import annotations
-
 import sys
 from array import array
 

@@ -3,8 +3,6 @@
 It lies before the footer, where only lookups fetch it, a page at a time.
 """
 
-from __future__ import annotations
-
 import bisect
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Compares keys that need not fit in memory. Few keys never reach the disk; many are spilled by their hashes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 import pyarrow as pa

@@ -4,8 +4,6 @@ Fields are numbered in the order of `fields.walk_fields`. A struct's own bytes a
 `FieldNumbers` value lists them in ascending order, including those of each field's parent structs.
 """
 
-from __future__ import annotations
-
 import base64
 import functools
 import struct

@@ -4,8 +4,6 @@ A batch is compressed only if that saves enough to make up for the copy. The foo
 limits can count a file's *plain length*: the length that it would have without compression.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from pathlib import Path

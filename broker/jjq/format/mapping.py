@@ -1,7 +1,5 @@
 """Mapping the files of a log into memory."""
 
-from __future__ import annotations
-
 import errno
 import mmap
 import os

@@ -1,7 +1,5 @@
 """The encoding of JSON metadata files, which carry a checksum."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

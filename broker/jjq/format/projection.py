@@ -1,7 +1,5 @@
 """Selecting stored columns and adding the topic, partition and offset columns."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Sequence
 

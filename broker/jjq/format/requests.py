@@ -1,7 +1,5 @@
 """Append requests and their encoding. Adjacent small requests share one message."""
 
-from __future__ import annotations
-
 import contextlib
 import operator
 from collections.abc import Iterator, Sequence

@@ -4,8 +4,6 @@ pyarrow has a fixed cost for each column, and releases the GIL in most calls. Fo
 far more than the conversion. The buffers follow the Arrow columnar format, so any reader can decode the messages.
 """
 
-from __future__ import annotations
-
 import functools
 import struct
 from collections.abc import Callable, Iterator, Sequence

@@ -4,8 +4,6 @@ Rows have the same *shape* if they have the same nulls, header names and value l
 differ only in the values, so each shape has a prebuilt head and one `struct` format for its body.
 """
 
-from __future__ import annotations
-
 import functools
 import struct
 from binascii import b2a_base64

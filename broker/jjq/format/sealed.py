@@ -4,8 +4,6 @@ The reader verifies all bytes before using them: the head and footer against the
 metadata and requested columns against the batch's own field.
 """
 
-from __future__ import annotations
-
 import base64
 import bisect
 import os

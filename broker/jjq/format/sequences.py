@@ -4,8 +4,6 @@ A partition remembers the last batches of each producer, and checks a new one wh
 its first result again, and a batch after a gap is refused. `postgres/` has the same rules in SQL.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

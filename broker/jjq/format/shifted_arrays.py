@@ -4,8 +4,6 @@ It wrote their values from the first offset on, but kept the offsets. Lists then
 is read from the wrong position. The checksums are those of the wrong bytes, so they cannot show this.
 """
 
-from __future__ import annotations
-
 import struct
 
 import pyarrow as pa

@@ -4,8 +4,6 @@ Such a file is a sealed file without batches. It has one bit for each offset, in
 offsets from the snapshot's start. A page without a set bit is left out, so replaced history takes no space.
 """
 
-from __future__ import annotations
-
 import bisect
 import json
 from collections.abc import Iterable, Iterator

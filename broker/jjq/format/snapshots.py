@@ -3,8 +3,6 @@
 The rows are in offset order, as reads return them. The index gives the row number of each key.
 """
 
-from __future__ import annotations
-
 import bisect
 import hashlib
 import json

@@ -3,8 +3,6 @@
 Grouping by hash brings equal keys together, and grouping by range sorts numbers. Small inputs never reach the disk.
 """
 
-from __future__ import annotations
-
 import errno
 import itertools
 import mmap

@@ -4,8 +4,6 @@ A sealed file's footer holds one row of statistics per batch. A bound may be wid
 and is null if unknown.
 """
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple, Protocol

@@ -3,8 +3,6 @@
 The index alone defines the visible end. Each run of messages is verified against it before any row is returned.
 """
 
-from __future__ import annotations
-
 import bisect
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """Message templates for topics without a schema. They avoid pyarrow's fixed cost, ten times that of a row."""
 
-from __future__ import annotations
-
 import functools
 import struct
 from binascii import b2a_base64

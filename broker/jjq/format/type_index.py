@@ -3,8 +3,6 @@
 It is an optional footer key, written for topics with the event bus's columns. A batch without an entry may hold any type.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping
 

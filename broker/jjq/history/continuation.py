@@ -20,8 +20,6 @@ Releases up to 0.17.0 could also *renumber* a topic, so that it began at 0 again
 A `Continuation` is stored with its topic, so every new field needs a default that is right for the corrections without it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import uuid
 from collections.abc import Mapping, Sequence

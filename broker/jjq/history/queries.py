@@ -1,7 +1,5 @@
 """What a streaming query commits with the rows of each micro-batch: its name, its topics and its sources' offsets."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass

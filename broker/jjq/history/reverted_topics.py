@@ -4,8 +4,6 @@ The copy has the same records in the same order, so each partition's offsets dif
 earlier has the rows of a base as records without their gaps, but no state from before a base's end can be read anyway.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 

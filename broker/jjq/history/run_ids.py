@@ -3,8 +3,6 @@
 It is text within the ID because older versions store that and treat it as any other.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from jjq.history.queries import QueryRecord

@@ -1,7 +1,5 @@
 """The headers with which Spark's sink tells a pipe whether a dead letter can be retried."""
 
-from __future__ import annotations
-
 import json
 from typing import NamedTuple
 

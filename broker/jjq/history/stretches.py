@@ -10,8 +10,6 @@ A change feed returns the rows of each swap, and a stream with skipChangeCommits
 version, because a revert by a release up to 0.17.0 could bring back a topic with its ID and offsets.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """The entry beside the stored settings of a topic that is hidden or has changed its name."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 

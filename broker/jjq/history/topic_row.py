@@ -1,7 +1,5 @@
 """A topic's catalog row, and how it relates to the topics that it replaced. Import it from `jjq.model`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any

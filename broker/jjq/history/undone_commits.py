@@ -9,8 +9,6 @@ nothing but a state that has all the writer's rows. In this history, version 4 i
 Record counts prove little in a keyed table, or if several versions have the same, so the caller can also compare rows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 

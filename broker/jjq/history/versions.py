@@ -1,7 +1,5 @@
 """The values that describe a table's versions."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

@@ -8,8 +8,6 @@
 A name that a user has chosen need not have any of them.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 

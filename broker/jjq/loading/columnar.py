@@ -1,7 +1,5 @@
 """Reads Parquet files, Arrow IPC files and streams, and Delta tables."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

@@ -5,8 +5,6 @@ searched ahead only when an ambiguous value comes before any proof. A later valu
 error, so the stored values never depend on where a batch or a file ends.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence

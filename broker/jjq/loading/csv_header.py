@@ -3,8 +3,6 @@
 A line is skipped only if it cannot be a row of a table. Where it could, the caller stops and names a flag.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """Detects the delimiter, quoting style and header row from the start of a CSV file."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 The result is a well-formed row of the right width if both quotes are in the same column.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import pyarrow as pa

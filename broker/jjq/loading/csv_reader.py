@@ -1,7 +1,5 @@
 """Splits a CSV file into blocks of text columns."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

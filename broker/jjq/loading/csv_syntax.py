@@ -4,8 +4,6 @@ pyarrow accepts a quote that never closes and stores the following rows as one v
 match this grammar.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

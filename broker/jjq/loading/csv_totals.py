@@ -1,7 +1,5 @@
 """Recognises a final row of totals."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import re

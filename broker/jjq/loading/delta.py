@@ -1,7 +1,5 @@
 """Reads the current rows of a Delta table. The `deltalake` package reads its log, and pyarrow its files."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Collection, Iterator
 from typing import Any

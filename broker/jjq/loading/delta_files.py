@@ -4,8 +4,6 @@ A file keeps the columns that the table had when it was written. At every depth,
 case, or under column mapping by its physical name or ID. A field that the file lacks is null.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any

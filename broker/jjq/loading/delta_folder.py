@@ -1,7 +1,5 @@
 """Access to the files of a Delta table, on a disk or in a bucket."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

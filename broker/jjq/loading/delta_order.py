@@ -4,8 +4,6 @@ A file's rows date from the commit that added it. A rewrite, such as OPTIMIZE or
 it removes, so its own files cover all their versions. Files that are older than the log have only their modification times.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Sequence
 from typing import Any, NamedTuple

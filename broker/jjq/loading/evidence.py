@@ -1,7 +1,5 @@
 """Reads ahead through the files of a load, to find values that settle an ambiguous spelling."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections import defaultdict

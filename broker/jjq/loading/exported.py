@@ -1,7 +1,5 @@
 """Turns what `jjq export` wrote for a topic without a schema back into records."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import pyarrow as pa

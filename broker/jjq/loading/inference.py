@@ -1,7 +1,5 @@
 """Infers a schema from every row of a set of files."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Callable, Collection, Sequence

@@ -1,7 +1,5 @@
 """Splits JSON Lines, JSON arrays and indented JSON into documents."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

@@ -4,8 +4,6 @@ Each reader records its findings as small files in a common directory. It writes
 so at least one of two conflicting readers sees the conflict. The entries outlive the input files.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import uuid

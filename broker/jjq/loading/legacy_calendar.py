@@ -4,8 +4,6 @@ Spark 2, and later versions in the rebase mode LEGACY, count the days before 15 
 also give times before 1900 other zone offsets. The file's metadata says so, and Spark converts such values as it reads them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

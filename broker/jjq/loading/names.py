@@ -1,7 +1,5 @@
 """Matches the column names of a file to those of a topic."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import unicodedata

@@ -1,7 +1,5 @@
 """Takes structs, lists and maps apart, and puts them together again with other children."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pyarrow as pa

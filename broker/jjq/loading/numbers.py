@@ -1,7 +1,5 @@
 """Parses numbers written with either decimal separator and optional thousands separators."""
 
-from __future__ import annotations
-
 import re
 from decimal import Decimal
 

@@ -1,11 +1,10 @@
 """Options and errors of file loading."""
 
-from __future__ import annotations
-
 import datetime as dt
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+lazy import zoneinfo
 
 from jjq.errors import InvalidArgument, JjqError
 
@@ -84,8 +83,6 @@ def parse_encoding(text: str) -> str:
 
 
 def parse_timezone(text: str) -> dt.tzinfo:
-    import zoneinfo
-
     offset = text.upper().removeprefix("UTC").removeprefix("GMT")
     try:
         if text and offset[:1] in "Z+-" and (zone := dt.time.fromisoformat(f"00:00{offset or 'Z'}").tzinfo):

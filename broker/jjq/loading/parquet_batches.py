@@ -1,7 +1,5 @@
 """Opens Parquet files for reading in bounded memory."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pyarrow as pa

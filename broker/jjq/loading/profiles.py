@@ -1,7 +1,5 @@
 """Finds the narrowest type that holds every value of a column without loss."""
 
-from __future__ import annotations
-
 import contextlib
 import datetime as dt
 import re

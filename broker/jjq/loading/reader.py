@@ -1,7 +1,5 @@
 """Reads one input of any format as tables that fit a topic."""
 
-from __future__ import annotations
-
 import functools
 import json
 from collections.abc import Callable, Iterable, Iterator

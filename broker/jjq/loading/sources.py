@@ -1,7 +1,5 @@
 """Finds input files, recognises their format and reads their decompressed bytes."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os
@@ -15,6 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, Any
 from urllib.parse import unquote
+lazy import lzma
 
 import pyarrow as pa
 
@@ -237,8 +236,6 @@ class InputSource:
         if match.lastgroup == "archive":
             raise InputError(f"{self.name} is a ZIP archive or a spreadsheet; unzip it, or save the sheet as CSV")
         if match.lastgroup == "xz":
-            import lzma
-
             return lzma.LZMAFile(io.BufferedReader(raw_reader))
         return pa.CompressedInputStream(raw_reader, match.lastgroup)
 

@@ -1,7 +1,5 @@
 """Converts a text file to UTF-8 and splits it into lines."""
 
-from __future__ import annotations
-
 import codecs
 import itertools
 import re

@@ -1,7 +1,5 @@
 """Parses dates and times. General-purpose parsers guess missing parts and the order of day and month; this does not."""
 
-from __future__ import annotations
-
 import contextlib
 import datetime as dt
 import re

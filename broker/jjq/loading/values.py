@@ -1,7 +1,5 @@
 """Converts text and JSON values to the types of a topic's columns."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import datetime as dt

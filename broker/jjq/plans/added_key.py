@@ -4,8 +4,6 @@ All keys are checked before anything is copied. The check and the copy read up t
 requires that the topic still ends there. A row that is appended meanwhile is thus a conflict, and needs no second check.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Notices values that a rewrite replaces with nulls, probably by accident."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Finds the slices of a topic in which a correction changes records."""
 
-from __future__ import annotations
-
 import bisect
 import functools
 from collections import Counter

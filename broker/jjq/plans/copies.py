@@ -1,7 +1,5 @@
 """Reads records with their metadata, and stages them again unchanged."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Deletes and overwrites rows. A keyed topic gets changes, and any other is replaced by a corrected copy."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import logging

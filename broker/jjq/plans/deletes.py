@@ -1,7 +1,5 @@
 """Finds the rows that an overwrite of a keyed topic deletes: those that it replaces and does not write again."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 

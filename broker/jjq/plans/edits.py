@@ -4,8 +4,6 @@ The edits may be as large as the topic, and come from many processes. They are s
 is never swapped in. The commit reads each of its partitions beside the topic's, and copies the result to another draft.
 """
 
-from __future__ import annotations
-
 import functools
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -4,8 +4,6 @@ Each load fills a draft, so that a failure leaves no table. The first to commit 
 their drafts' rows into it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The advice for a correction or restore that needs lost records."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 

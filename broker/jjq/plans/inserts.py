@@ -1,7 +1,5 @@
 """Finds an insert that would replace a row. A keyed topic has one row for each key, so one of the two would be lost."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 import pyarrow as pa

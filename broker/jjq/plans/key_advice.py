@@ -1,7 +1,5 @@
 """Advises a key for a table whose updates cost too much without one, and a setting for properties without effect."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging

@@ -4,8 +4,6 @@ In Berlin, 2 March begins at 23:00 UTC on 1 March. A load of 2 March therefore r
 hours of the local 1 March. A UTC period overlaps at most two local ones, so its first and last row represent all its rows.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime, tzinfo
@@ -19,6 +17,7 @@ from jjq.plans.copies import RecordScan, filter_of
 from jjq.plans.partition_values import PartitionColumn
 from jjq.plans.periods import last_value, period_starts
 from jjq.plans.repeating import current_topic_and_point
+lazy from jjq.loading.options import parse_timezone
 
 _LABELS = {"hour": "%Y-%m-%d %H:00", "day": "%Y-%m-%d", "month": "%Y-%m", "year": "%Y"}
 
@@ -66,8 +65,6 @@ def find_erased_period(
 
     The topic is read only if the new rows leave out a local period that their UTC periods overlap, and so never for UTC.
     """
-    from jjq.loading.options import parse_timezone  # imported late, because other writes do not need the loader
-
     zone = None if zone_name is None else parse_timezone(zone_name)
     for column, table in merge_extents(new_extents):
         period = str(column.period)

@@ -1,7 +1,5 @@
 """Refuses an overwrite, or warns, if its new rows lack metadata that the replaced records have."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging

@@ -1,7 +1,5 @@
 """Refuses to erase records by an offset that a pipe's row may have stored before a correction moved them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 
 from jjq.errors import InvalidArgument

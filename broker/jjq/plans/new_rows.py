@@ -1,7 +1,5 @@
 """Converts and checks the rows that an overwrite is given."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 

@@ -4,8 +4,6 @@ The store knows which records came from overwrites, and the writer knows its con
 commit with the offsets of each such overwrite, until the writer has compared them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 
 from jjq.access.read_point import OverwritePoint, ReadPoint

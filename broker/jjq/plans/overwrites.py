@@ -1,7 +1,5 @@
 """Chooses the plan of an overwrite, after the checks that apply to every interface."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace

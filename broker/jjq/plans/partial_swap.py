@@ -1,7 +1,5 @@
 """Copies the records that a swap keeps to its draft, so that the writer stages only the new rows."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Turns the values that a dynamic overwrite writes to its partition columns into the condition of the replaced rows."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Any, NamedTuple

@@ -3,8 +3,6 @@
 As in Iceberg, the periods of a timestamp with a time zone are those of UTC, in which topics store it.
 """
 
-from __future__ import annotations
-
 import calendar
 from collections.abc import Iterable
 from dataclasses import dataclass

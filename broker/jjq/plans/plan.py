@@ -4,8 +4,6 @@ A writer gets a plan before it reads or computes its rows, stages files, and giv
 Plans can be pickled, so each of these steps can run in another process.
 """
 
-from __future__ import annotations
-
 import abc
 import contextlib
 import functools

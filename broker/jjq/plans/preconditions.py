@@ -1,7 +1,5 @@
 """The conditions under which a write commits. `CommitConflict` names the failed one in its field `precondition`."""
 
-from __future__ import annotations
-
 import enum
 import logging
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Where the rows of an overwrite were read, and which metadata they have. The write plan's checks depend on both."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Lets an overwrite commit after changes to other rows, as when a backfill writes each day from one read."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Sequence
 

@@ -4,8 +4,6 @@ Loads of different days each copy the topic, and only one copy can be swapped in
 the new rows that they have staged. Each repeat follows another writer's success, so some load always makes progress.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 

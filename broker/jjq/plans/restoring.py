@@ -1,7 +1,5 @@
 """Gives a topic the rows that it had at an earlier time or version."""
 
-from __future__ import annotations
-
 import functools
 import logging
 import math

@@ -3,8 +3,6 @@
 Maintenance keeps a replaced topic for the drafts that were created from it. A load without a draft creates an empty one.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 

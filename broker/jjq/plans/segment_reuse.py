@@ -1,7 +1,5 @@
 """Fills a draft with a topic's records. The writer rewrites the segments that change; the store reuses the rest."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

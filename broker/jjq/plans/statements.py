@@ -8,8 +8,6 @@ their files under the statement's random ID, and the driver ends the statement a
 - Maintenance removes those of an attempt that is killed before it notices.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """What a commit needs to know about its staged rows, in a size that does not grow with their number."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Tracks which records a correction changes, and tells the store before the draft is filled."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 

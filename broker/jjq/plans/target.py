@@ -1,7 +1,5 @@
 """What a write plan needs from a store."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Protocol, Unpack
 

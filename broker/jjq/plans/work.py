@@ -4,8 +4,6 @@ A part is a picklable function of a store, and returns a small result: never row
 twice, so it may only stage files. The files of an attempt whose result is lost are removed when `using_cluster` ends.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import logging

@@ -1,7 +1,5 @@
 """Stores a statement's command and counts of rows with the version that its write plan commits."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, cast
 

@@ -3,8 +3,6 @@
 A small write lists its keys in its summary, and is compared all at once. The keys of a large one are read from its files.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence

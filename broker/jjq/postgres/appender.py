@@ -4,8 +4,6 @@ Pushes that wait together share a statement, whatever their topics and partition
 and leaves a receipt, so that any process can repeat it safely.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Reads from any number of topics and partitions in one statement."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from jjq.model import Segment

@@ -1,7 +1,5 @@
 """Commits staged files and rows to a shared store, in one statement unless it checks or changes something else."""
 
-from __future__ import annotations
-
 import json
 import uuid
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """A PostgreSQL connection that fails when the server stays silent, or commits without its standby's confirmation."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time

@@ -1,7 +1,5 @@
 """Coordination between machines, through heartbeat rows and notifications."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 import uuid

@@ -1,7 +1,5 @@
 """Gives a draft in a shared store aliases for the sealed files of another topic. It makes no request to the bucket."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -3,8 +3,6 @@
 jjq works behind PgBouncer in transaction mode, because no call relies on the state of a PostgreSQL session.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import logging

@@ -1,7 +1,5 @@
 """What a writer must know before it appends to a topic: its definition, and whether the database has room."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 Every write transaction inserts a receipt. If the reply to its commit is lost, the receipt tells whether it committed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import errno

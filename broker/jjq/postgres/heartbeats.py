@@ -3,8 +3,6 @@
 They are written on a connection of their own, so that calls that wait for a lock cannot delay them.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import json

@@ -9,8 +9,6 @@ Here the attempts overlap instead:
 - The first success wins. Connecting fails once every address has failed.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections import deque

@@ -1,7 +1,5 @@
 """Fills a new shared store from a directory store. Nothing else can open it until it is published."""
 
-from __future__ import annotations
-
 import hashlib
 import sqlite3
 import uuid

@@ -1,7 +1,5 @@
 """Reads inline segments: active and rolled ones, whose batches are rows in PostgreSQL."""
 
-from __future__ import annotations
-
 import errno
 import struct
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Lets one thread at a time wait in the database for a lock, so that the others take no pooled connection."""
 
-from __future__ import annotations
-
 import copy
 import os
 import threading

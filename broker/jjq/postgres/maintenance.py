@@ -1,7 +1,5 @@
 """The parts of maintenance and verification that are specific to a shared store."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 import json

@@ -4,8 +4,6 @@ A payload is `SENDER SUBJECT`, or `SENDER:PARTITIONS TOPIC_ID` after appends. Re
 for a part of the sender's ID, and so check the whole topic.
 """
 
-from __future__ import annotations
-
 import contextlib
 import queue
 import select

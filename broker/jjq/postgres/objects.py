@@ -1,7 +1,5 @@
 """The large objects of a shared store."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import uuid

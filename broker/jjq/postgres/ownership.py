@@ -11,8 +11,6 @@ restart. Two independent checks tell them apart:
 Both records carry the owner's token. Adoption changes the token, which makes them void.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import socket

@@ -1,7 +1,5 @@
 """Replaces damaged segments with their intact batches. The store may stay in use, since each step is one swap."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import uuid

@@ -6,8 +6,6 @@ therefore not enough: the statement that finds it must also write. A separate wr
 could come in between.
 """
 
-from __future__ import annotations
-
 # The reads whose rows make a caller report that a repeated request has succeeded.
 PROOFS = frozenset({"receipt", "receipts", "writer_batch"})
 

@@ -1,7 +1,5 @@
 """Reads and checks the segments of a shared store for maintenance, verification and repair."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Iterator
 

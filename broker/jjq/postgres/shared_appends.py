@@ -5,8 +5,6 @@ sent together. The database skips a topic that fails or is locked. That topic's 
 waits for the lock or gets the error by itself. Receipts make this repetition safe.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import threading

@@ -1,7 +1,5 @@
 """Staged and rewritten files. Each is finished in a temporary directory, then uploaded under a new key."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import tempfile

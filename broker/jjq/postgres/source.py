@@ -1,7 +1,5 @@
 """Reads a topic of a shared store: sealed segments from object storage, and the others from PostgreSQL."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Sequence

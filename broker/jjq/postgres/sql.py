@@ -1,7 +1,5 @@
 """Adapts the catalog's SQL to PostgreSQL and to a store's schema."""
 
-from __future__ import annotations
-
 import functools
 import re
 from importlib import resources

@@ -1,7 +1,5 @@
 """Reads the statistics of a shared store with a fixed number of statements, and without a request to its bucket."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping
 

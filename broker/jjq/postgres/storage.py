@@ -1,7 +1,5 @@
 """Opens a shared store and assembles its parts."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import tempfile

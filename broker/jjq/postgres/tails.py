@@ -1,7 +1,5 @@
 """Finds the segments of a set of partitions in one statement. A *tail* is the row of an active segment."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

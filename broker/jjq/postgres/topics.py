@@ -1,7 +1,5 @@
 """Creates, changes and deletes the topics of a shared store, which exist only in the catalog."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Sequence

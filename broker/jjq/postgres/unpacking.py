@@ -1,7 +1,5 @@
 """Moves the last live members out of packs, so that a long-lived member cannot keep deleted records in the bucket."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import uuid

@@ -4,8 +4,6 @@ Every release checks the format when it opens the store, and again in each write
 is therefore fenced. Its brokers would then fail all their clients, so the upgrade is refused while one is alive.
 """
 
-from __future__ import annotations
-
 import json
 
 from jjq.errors import StoreFormat

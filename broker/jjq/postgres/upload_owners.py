@@ -1,7 +1,5 @@
 """Records which statement has staged a pending upload, as a staged file's marker does in a directory."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from jjq.catalog.base import Catalog

@@ -1,7 +1,5 @@
 """The URL of a shared store: a libpq URL with a few options of jjq's own."""
 
-from __future__ import annotations
-
 import os
 import re
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Tails the partitions of a shared store. One statement checks any number of them, and another loads their records."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Collection, Sequence
 

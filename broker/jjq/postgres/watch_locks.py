@@ -7,8 +7,6 @@ often the further back they are. A row ends with its connection, or when its pro
 The queue only saves work. Leases keep deliveries exclusive, however many processes believe that they are first.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import uuid

@@ -1,7 +1,5 @@
 """The records that a topic had at a past time, for TIMESTAMP AS OF on a table whose rows are records."""
 
-from __future__ import annotations
-
 import logging
 
 from jjq.base.clock import MINUTE_US, format_iso

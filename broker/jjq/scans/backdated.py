@@ -10,8 +10,6 @@ Those are selected by their own timestamps:
     from 3 on       x  x     x  x
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple

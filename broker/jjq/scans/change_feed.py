@@ -1,7 +1,5 @@
 """Reads records as changes. The store works out the images of a keyed topic's records; all other records are inserts."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Sequence
 

@@ -1,7 +1,5 @@
 """Reads the rows that a change feed gives for one swap. `image_parts.py` plans them, and explains where they lie."""
 
-from __future__ import annotations
-
 import bisect
 import copy
 import itertools

@@ -1,7 +1,5 @@
 """Decides whether a read that does not set `latest_by_key` returns a keyed topic's current rows or its log."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from jjq.columns.declared_key import DELETED

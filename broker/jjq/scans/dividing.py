@@ -3,8 +3,6 @@
 A part gives the same rows whichever snapshot exists when it is read, so snapshots only guide the division.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import math

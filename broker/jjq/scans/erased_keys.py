@@ -1,7 +1,5 @@
 """Lets reads by key pass over the records whose keys a redaction has erased."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Sequence
 

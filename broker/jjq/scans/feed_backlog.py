@@ -1,7 +1,5 @@
 """Counts the rows that a change feed has yet to give, without reading any record or bitmap."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field

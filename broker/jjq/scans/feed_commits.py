@@ -4,8 +4,6 @@ A change belongs to the first version that has its record. Pushes get a version 
 never gains changes afterwards.
 """
 
-from __future__ import annotations
-
 import bisect
 import functools
 import logging

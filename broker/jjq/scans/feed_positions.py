@@ -4,8 +4,6 @@ A start lies before the changes that it selects, so a correction's own version o
 the correction replaced. `feed_commits` converts the positions that lie in the current topic.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Divides the range of a change feed's batch read into stretches, if it begins in a replaced topic."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Plans and reads a change feed: the appends of each topic on its route, and the rows of the swaps between them."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 import math

@@ -3,8 +3,6 @@
 Only topics without a key are concerned. A keyed one cannot be redacted or trimmed, and its feed fails after retention.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Callable, Mapping, Sequence

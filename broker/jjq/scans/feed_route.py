@@ -12,8 +12,6 @@ swap if all of the following hold:
 A topic that never had a record need not be kept, so a table's first load can always be crossed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 
 from jjq.access.read_point import last_emptied

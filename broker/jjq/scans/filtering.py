@@ -1,7 +1,5 @@
 """Applies `where` in the process that has the store open, so that only matching rows leave a broker."""
 
-from __future__ import annotations
-
 import copy
 import math
 from collections.abc import Iterator

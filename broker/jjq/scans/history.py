@@ -1,7 +1,5 @@
 """Where the history of a table begins, and the errors for a read that reaches further back."""
 
-from __future__ import annotations
-
 import functools
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence

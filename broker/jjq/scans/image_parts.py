@@ -10,8 +10,6 @@ An updated row lies at its old offset plus the removed rows after it, and new ro
 other swap deletes all rows that the replaced topic had, and inserts all rows of its successor.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple

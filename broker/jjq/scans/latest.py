@@ -7,8 +7,6 @@ around those offsets. Small partitions are instead fetched together and once, be
 more than their rows.
 """
 
-from __future__ import annotations
-
 import bisect
 import functools
 import itertools

@@ -1,7 +1,5 @@
 """Lists a table's versions, and counts the records that are newer than all of them."""
 
-from __future__ import annotations
-
 import logging
 
 from jjq.base.checks import check_int, counted

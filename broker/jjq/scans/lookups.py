@@ -1,7 +1,5 @@
 """Reads the current rows of given keys."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple

@@ -6,8 +6,6 @@ winners follow, so rows come in offset order. Without a snapshot, the tail is th
 If the tail has too many keys for that, they and the snapshot's keys are spilled to disk and compared a group at a time.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property

@@ -3,8 +3,6 @@
 Time travel, restores, reverts, change feeds and overwrites all call `locate`. They differ in the gaps that they refuse.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import logging

@@ -3,8 +3,6 @@
 It decides where a table begins and ends, whether its history reaches that far, and whether the store merges it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging

@@ -1,7 +1,5 @@
 """Reads scans and their parts."""
 
-from __future__ import annotations
-
 import functools
 import heapq
 import itertools

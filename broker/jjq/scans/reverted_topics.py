@@ -1,7 +1,5 @@
 """Moves the read points and versions of a topic to the copy that a revert has made of it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from jjq.access.read_point import ReadPoint, last_emptied

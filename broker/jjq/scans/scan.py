@@ -1,7 +1,5 @@
 """A read of a topic as a value, and the parts into which the planner turns it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any

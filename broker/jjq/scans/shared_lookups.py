@@ -1,7 +1,5 @@
 """Answers the concurrent reads by key of a topic with one lookup. See `jjq.base.shared_calls`."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Hashable, Sequence, ValuesView
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """What a scan needs of a topic, and its access to the log under a policy for data loss."""
 
-from __future__ import annotations
-
 import copy
 import functools
 import logging

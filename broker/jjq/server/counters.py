@@ -1,7 +1,5 @@
 """Request counters and concurrency limits. They need no Prometheus package, so Flight runs on the core install."""
 
-from __future__ import annotations
-
 import bisect
 import math
 import threading

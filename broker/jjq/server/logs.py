@@ -1,7 +1,5 @@
 """Broker logging: one JSON object per line, with secrets masked."""
 
-from __future__ import annotations
-
 import json
 import logging
 import logging.handlers

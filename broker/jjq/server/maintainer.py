@@ -1,7 +1,5 @@
 """`jjq maintain --follow`: a service that only maintains a store."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Iterator

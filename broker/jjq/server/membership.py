@@ -1,7 +1,5 @@
 """Makes a broker a member of its shared store's cluster."""
 
-from __future__ import annotations
-
 import contextlib
 import uuid
 from collections.abc import Iterator, Mapping, Sequence

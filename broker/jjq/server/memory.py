@@ -5,8 +5,6 @@ the budget is exceeded, large requests pause, and their connections are not read
 ends, so incomplete requests that fill the budget cannot wait for each other.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

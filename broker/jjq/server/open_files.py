@@ -1,7 +1,5 @@
 """Detects that the broker is running out of file descriptors."""
 
-from __future__ import annotations
-
 import errno
 
 from jjq.system import platform

@@ -1,7 +1,5 @@
 """Prometheus metrics of this process's own work. Brokers and `jjq maintain --follow` both serve them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The table of the broker's protocols, with their settings. Each protocol's code is in a folder of its own."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import pkgutil

@@ -1,7 +1,5 @@
 """The broker's life cycle: open the store, start the protocol servers, wait for a signal and stop."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import functools

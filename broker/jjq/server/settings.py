@@ -1,7 +1,5 @@
 """Broker settings. Flags override the environment, which overrides the configuration file."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import os
@@ -25,6 +23,7 @@ from jjq.model import check_name
 from jjq.server.protocols import Protocol, ProtocolSettings, check_ports, setting
 from jjq.store import Store, open_store
 from jjq.system import files
+lazy from jjq.directory.root import directory_of
 
 PREFIX = "JJQ_"
 LOG_LEVELS = ("debug", "info", "warning", "error")
@@ -267,8 +266,6 @@ def _parse_store(value: Any) -> Path | str:
     if is_database_url(value):
         return value
     path = _parse_path(value)
-    from jjq.directory.root import directory_of  # every command imports this module, and few need a backend
-
     directory_of(value)  # rejects other URLs
     return path
 

@@ -4,8 +4,6 @@ They need the GIL for nearly all their work, so a second core cannot help them. 
 at every system call of the running one. Bulk reads and writes have other threads, which keep all cores.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging

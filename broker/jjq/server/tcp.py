@@ -1,7 +1,5 @@
 """The part of a TCP server that no protocol changes: an event loop in its own thread, and the limit on connections."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """The threads in which a protocol server calls the store. Each kind of call has its own, so none can starve another."""
 
-from __future__ import annotations
-
 import asyncio
 import enum
 from collections.abc import Callable

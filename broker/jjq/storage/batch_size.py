@@ -1,7 +1,5 @@
 """The size of the batches in a topic's sealed files."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 import pyarrow as pa

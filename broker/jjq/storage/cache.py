@@ -5,8 +5,6 @@ only latency. Each subscriber pins the segments of its read-ahead window, and un
 When a window runs low, a background thread prefetches the next one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

@@ -3,8 +3,6 @@
 Ownership only decides where a segment is cached. Any broker can read any segment, so brokers need not agree on it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import threading

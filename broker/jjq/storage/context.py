@@ -1,7 +1,5 @@
 """`Context`: a storage backend, with the readers, caches and consumers that this process has open on it."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import threading

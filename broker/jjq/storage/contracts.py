@@ -5,8 +5,6 @@ bucket can work concurrently. Unless a method says otherwise, it is thread-safe,
 and raises StoreError if the store cannot be reached.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager

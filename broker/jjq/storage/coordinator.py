@@ -1,7 +1,5 @@
 """The `Coordinator` interface. Its state belongs to running processes and ends with them; none of it is durable."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping

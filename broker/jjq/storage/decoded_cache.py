@@ -13,8 +13,6 @@ Uncompressed batches are not cached. They are cheap to get, and mapped ones need
 may reread their pages.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import threading

@@ -1,7 +1,5 @@
 """The rows of a decoded batch, in either tier of the cache. Rows are numbered from the start of the stored batch."""
 
-from __future__ import annotations
-
 import uuid
 from typing import BinaryIO, NamedTuple
 

@@ -4,8 +4,6 @@ It holds ranges fetched from chosen objects, which never change, and mapped file
 unnamed temporary file, so nothing outlives the process. A full or missing temporary directory never fails a read.
 """
 
-from __future__ import annotations
-
 import bisect
 import errno
 import logging

@@ -3,8 +3,6 @@
 Maintenance copies those of some columns into the catalog. Text and binary values are never copied.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence

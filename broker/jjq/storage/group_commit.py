@@ -5,8 +5,6 @@ full or its write starts, and then wait for the group's lock. Every lock is held
 works out its own result, so an interrupted thread has nothing to hand over and cannot leave the others waiting.
 """
 
-from __future__ import annotations
-
 import copy
 import threading
 from collections.abc import Callable

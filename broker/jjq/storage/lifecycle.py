@@ -4,8 +4,6 @@ A store of an earlier release keeps its format while it is only read, so that it
 Every write first passes `Lifecycle.raise_format`: a catalog write in its driver, and any other in `check_open`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import contextvars
 from collections.abc import Callable, Iterator

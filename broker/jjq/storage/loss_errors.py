@@ -1,7 +1,5 @@
 """The errors for a read whose records are no longer in the log."""
 
-from __future__ import annotations
-
 from jjq.base.checks import counted
 from jjq.errors import DataLoss
 

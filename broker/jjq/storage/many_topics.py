@@ -1,7 +1,5 @@
 """Pins several topics' readers, and fetches their records, in one round trip each."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from jjq.model import Slice

@@ -1,7 +1,5 @@
 """Hashing and verifying large objects, wherever they are kept."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import io

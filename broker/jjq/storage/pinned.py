@@ -1,7 +1,5 @@
 """The state of several partitions at one moment, fetched together from a backend whose calls are round trips."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import cached_property
 

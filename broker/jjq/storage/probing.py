@@ -1,7 +1,5 @@
 """Applies a `Probe` to sealed files."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Sequence
 

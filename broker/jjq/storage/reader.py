@@ -3,8 +3,6 @@
 If compaction removes a file between planning and reading, its range is planned again.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import functools

@@ -1,7 +1,5 @@
 """Fetches the unsealed records of many slices from a shared store in one round trip."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from jjq.model import Slice

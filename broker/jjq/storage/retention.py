@@ -1,7 +1,5 @@
 """Decides which segments a topic's retention settings no longer keep."""
 
-from __future__ import annotations
-
 import bisect
 import itertools
 from collections.abc import Collection, Iterator, Sequence

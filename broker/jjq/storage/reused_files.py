@@ -1,7 +1,5 @@
 """Gives a draft the sealed files of another topic without decoding them. They contain neither offsets nor a topic's ID."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Sequence
 from dataclasses import dataclass, fields

@@ -1,7 +1,5 @@
 """Rewrites segments as sealed files, for compaction and repair."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The schema changes that a commit applies together with its files."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Describes a partition's segments for users."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from jjq.format.codec import NO_TS

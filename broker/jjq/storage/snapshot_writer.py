@@ -1,7 +1,5 @@
 """Writes the file of a snapshot, for maintenance and repair. It is invisible until the catalog adds it."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace

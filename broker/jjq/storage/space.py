@@ -1,7 +1,5 @@
 """The space that a store takes, and the space that it has left."""
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import errno

@@ -1,7 +1,5 @@
 """Turns the rows of a stage into staged files, and checks those that a client describes."""
 
-from __future__ import annotations
-
 import functools
 import uuid
 from collections.abc import Iterator, Sequence
@@ -24,6 +22,7 @@ from jjq.storage.batch_size import BatchSize
 from jjq.storage.contracts import FileOwner, SegmentSink
 from jjq.storage.topic_cache import TopicMetadata
 from jjq.system import files
+lazy from jjq.format.check import check_sealed
 
 _CONCURRENT_READS = 32
 _CONCURRENT_ROWS = 500_000
@@ -169,8 +168,6 @@ def read_each_staged(
 
 def check_description(sink: SegmentSink, file: StagedFile, metadata: TopicMetadata) -> None:
     """Raises StagedFileMissing unless a staged file matches the client's description, which determines offsets."""
-    from jjq.format.check import check_sealed  # only brokers need it
-
     if isinstance(file, StagedRows):
         decode_rows(file, metadata)
         return

@@ -1,7 +1,5 @@
 """The figures from which `Store.stats` is made."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from jjq.catalog.uploads import Tiers

@@ -1,7 +1,5 @@
 """Topic settings and schemas for logs and readers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pyarrow as pa

@@ -1,7 +1,5 @@
 """The protocols through which maintenance and verification use a storage backend."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass

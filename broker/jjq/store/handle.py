@@ -1,7 +1,5 @@
 """The public class `Store`, which checks arguments and passes each call to its backend."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math
@@ -10,7 +8,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import timedelta
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any, Unpack, cast
+from typing import IO, Any, Unpack, cast
 
 import pyarrow as pa
 
@@ -77,12 +75,11 @@ from jjq.plans.restoring import Restore, describe_lowered_limits
 from jjq.plans.target import WriteStore
 from jjq.reports import BrokerInfo, DeltaExport, MaintenanceReport, Progress, VerifyReport
 from jjq.start import ReadPosition
-
-if TYPE_CHECKING:  # each backend loads on first use
-    from jjq.engine.backend import Engine
-    from jjq.storage.cache import HotStore
-    from jjq.storage.context import Context
-    from jjq.store.delta.export import Exporter
+lazy from jjq.engine.backend import Engine
+lazy from jjq.storage.cache import HotStore
+lazy from jjq.storage.context import Context
+lazy from jjq.store.delta.export import Exporter
+lazy from jjq.store.sql.query import QueryBinder
 
 _log = logging.getLogger("jjq.topic")
 
@@ -828,8 +825,6 @@ class Store(AsyncClosing, HidesInternals):
         `?`, or a dict for `$name`. `on_data_loss` is that of `Topic.read`. Raises TopicNotFound, and InvalidArgument for
         anything but one valid query.
         """
-        from jjq.store.sql.query import QueryBinder
-
         binder = QueryBinder(self.topic, self.offsets, self._open().views, check_on_data_loss(on_data_loss))
         return binder.bind(query, params)
 

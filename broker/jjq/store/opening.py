@@ -1,7 +1,5 @@
 """`jjq.open` and `jjq.connect`, which return an embedded and a remote store."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from datetime import timedelta

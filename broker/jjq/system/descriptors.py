@@ -4,8 +4,6 @@ All stores in a process share these pools. Together they use at most half of the
 files that threads are using at the moment.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import weakref

@@ -4,8 +4,6 @@ All durable state goes through this module, so tests can inject failures and sim
 OSError, which `translate_errors` converts to StoreError.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

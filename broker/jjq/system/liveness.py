@@ -1,7 +1,5 @@
 """Files whose lock tells other processes that a consumer or subscription is alive."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import weakref

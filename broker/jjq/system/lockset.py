@@ -5,22 +5,17 @@ when a set grows too large, an idle child process inherits its descriptors and t
 exits when its standard input closes, which frees the locks even if this process is killed.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import sys
 import threading
 import weakref
 from pathlib import Path
-from typing import TYPE_CHECKING
+lazy import subprocess
 
 from jjq.base.forks import register_at_fork
 from jjq.base.interrupts import despite_interrupts
 from jjq.system import descriptors, files
-
-if TYPE_CHECKING:
-    import subprocess
 
 _SHELL = "/bin/sh"
 # A service manager signals every process of a service, and the locks must last through a graceful shutdown.
@@ -55,8 +50,6 @@ class LockSet:
 
     def _move_to_child(self) -> None:
         """Pass the held locks to an idle child process, and close their descriptors in this process."""
-        import subprocess
-
         if not self._pipe:
             self._pipe.extend(os.pipe())
         command = [_SHELL, "-c", _SHELL_SCRIPT] if os.path.exists(_SHELL) else [sys.executable, "-ISc", _PYTHON_SCRIPT]

@@ -5,8 +5,6 @@ Writers need not know about them. If inotify is unavailable, has no watches left
 with growing pauses.
 """
 
-from __future__ import annotations
-
 import contextlib
 import select
 import threading
@@ -14,16 +12,12 @@ import time
 import weakref
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
+lazy import asyncio
 
 from jjq.base.clock import monotonic
 from jjq.base.forks import register_at_fork
 from jjq.base.interrupts import despite_interrupts
 from jjq.system.platform import Inotify
-
-if TYPE_CHECKING:
-    import asyncio
-
 
 # Poll occasionally even with inotify, in case an event is lost. Each poll costs about 0.15 ms of CPU.
 _SAFETY_POLL_S = 5.0
@@ -362,8 +356,6 @@ class Listener:
 
     async def sleep_async(self, wake_token: int, seconds: float) -> None:
         """Wait for a wake-up since `wake_token`, or for `seconds`, without blocking the event loop."""
-        import asyncio  # imported lazily to keep `import jjq` fast
-
         loop = asyncio.get_running_loop()
         wake_up = loop.create_future()
         thread = threading.get_ident()

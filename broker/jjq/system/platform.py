@@ -4,8 +4,6 @@ Linux has fast paths: byte locks owned by the open file, inotify, early writebac
 portable path, which needs only POSIX and flock, plus F_FULLFSYNC and sysctl where they exist.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import functools
@@ -18,6 +16,7 @@ import uuid
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+lazy import ctypes
 
 from jjq.system.posix import F_UNLCK, F_WRLCK, fcntl, require, resource
 
@@ -37,8 +36,6 @@ _M_ARENA_MAX = -8
 
 @functools.cache
 def _libc() -> Any:
-    import ctypes
-
     return ctypes.CDLL(None, use_errno=True)
 
 
@@ -59,8 +56,6 @@ sync_data: Callable[[int], None] = getattr(os, "fdatasync", sync) if LINUX else 
 
 def start_writeback(fd: int, position: int, length: int) -> None:
     """Starts writing a range to disk without waiting. Does nothing where the system or a sandbox does not allow it."""
-    import ctypes
-
     call = getattr(_libc(), "sync_file_range", None) if LINUX else None
     if call is not None and call(fd, ctypes.c_int64(position), ctypes.c_int64(length), _SYNC_FILE_RANGE_WRITE):
         code = ctypes.get_errno()
@@ -93,8 +88,6 @@ def boot_id() -> str:
 
 def _sysctl(name: bytes) -> bytes:
     """A text value from the kernel of macOS or BSD; empty if there is none."""
-    import ctypes
-
     call = getattr(_libc(), "sysctlbyname", None)
     value = ctypes.create_string_buffer(256)
     size = ctypes.c_size_t(len(value))

@@ -3,8 +3,6 @@
 Windows lacks them. There, jjq can be imported and used as a client, and `require` rejects anything that opens a store.
 """
 
-from __future__ import annotations
-
 from jjq.errors import Hint, StoreError
 
 __all__ = ["AVAILABLE", "F_RDLCK", "F_UNLCK", "F_WRLCK", "fcntl", "require", "resource"]

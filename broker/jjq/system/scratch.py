@@ -1,7 +1,5 @@
 """Temporary directories for records. Other processes remove them if their owner is killed, so that erasure is complete."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import tempfile

@@ -4,8 +4,6 @@ Threads only help: the caller makes every sync that none has begun. So a round a
 start or run, as during interpreter exit.
 """
 
-from __future__ import annotations
-
 import _thread
 import contextlib
 import os

@@ -4,8 +4,6 @@
 `` `orders$merge$ID`.t `` therefore stands for the topic `orders` with the alias `t`. No topic's name has a `$`.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from pyspark_jjq.adapter.messages import CatalogRequest

@@ -1,7 +1,5 @@
 """Spark's CHANGES clause, which is a read of the change feed with its commit columns."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

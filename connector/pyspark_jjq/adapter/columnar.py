@@ -1,7 +1,5 @@
 """Decides whether a scan hands Spark whole columns, which `MessageVector.java` reads in place, or rows."""
 
-from __future__ import annotations
-
 from pyspark.sql.types import ArrayType, DataType, MapType, StructType
 
 from jjq import InvalidArgument

@@ -4,8 +4,6 @@ Spark sends the filters of `REPLACE WHERE` with the write. For the option replac
 columns. It raises `AnalysisNeeded`, and OptionCondition.java repeats the request with the filters.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from pyspark.sql.types import StructType

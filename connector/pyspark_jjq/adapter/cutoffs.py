@@ -5,8 +5,6 @@ nth of those values is the cutoff: no row after it can be among the first n. Tha
 wide or missing statistics affect only the cost. Spark still sorts or aggregates the rows that pass.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace

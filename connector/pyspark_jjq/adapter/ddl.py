@@ -1,7 +1,5 @@
 """The requests that create, replace, alter, rename and drop tables."""
 
-from __future__ import annotations
-
 import json
 import logging
 from typing import Any

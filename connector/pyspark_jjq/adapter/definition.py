@@ -1,7 +1,5 @@
 """The topic that CREATE TABLE, saveAsTable or toTable asks for."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Mapping
 from typing import Any

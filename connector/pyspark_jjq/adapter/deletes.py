@@ -1,7 +1,5 @@
 """TRUNCATE, and the DELETE statements that need no Spark job. They run on the driver."""
 
-from __future__ import annotations
-
 from jjq import InvalidArgument
 from jjq.filters.predicates import column_paths
 from jjq.filters.pruning import Filter

@@ -1,7 +1,5 @@
 """What the adapter is told about a table when Spark loads it."""
 
-from __future__ import annotations
-
 import copy
 import re
 from dataclasses import replace

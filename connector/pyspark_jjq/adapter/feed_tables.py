@@ -3,8 +3,6 @@
 Before 4.3, Spark loads a table without its options, so only a name can change the columns. No topic's name has a `$`.
 """
 
-from __future__ import annotations
-
 import json
 
 from jjq import InvalidArgument

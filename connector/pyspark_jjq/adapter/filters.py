@@ -4,8 +4,6 @@ Spark checks every filter again, so a term that jjq cannot evaluate exactly coun
 `{"name", "children"}`, `{"column"}` and `{"type", "value"}`. Values are text; strings and binary values are Base64.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """What the first use of a DataFrame of `format("jjq")` fixes. The adapter keeps its JSON as the DataFrame's moment."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any

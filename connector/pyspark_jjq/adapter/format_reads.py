@@ -4,8 +4,6 @@ A DataFrame's first use fixes its topics, ranges and tasks. The adapter keeps th
 A stream that joins the DataFrame has a first use of its own in each micro-batch.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Describes a table's versions with the operation names and metrics of Delta Lake's history."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from jjq import Topic, Version

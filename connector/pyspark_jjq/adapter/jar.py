@@ -1,7 +1,5 @@
 """Compilation of the catalog's Java adapter with Janino, which comes with Spark, so that users need no JDK."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import functools
@@ -28,6 +26,7 @@ from pyspark.find_spark_home import _find_spark_home
 
 from pyspark_jjq.adapter.release import RELEASE, UNNAMED_RELEASE
 from pyspark_jjq.minimum_spark import require_spark_4
+lazy from jjq import JjqError
 
 # `register` imports this module before it starts the host, so it imports neither jjq nor `versions`, which load Arrow.
 SPARK = tuple(map(int, pyspark.__version__.split(".")[:2]))
@@ -201,8 +200,6 @@ def _compile_in_new_jvm(files: list[str], classes: Path) -> None:
 
 
 def _compile_error(reason: str) -> Exception:
-    from jjq import JjqError
-
     return JjqError(f"cannot compile the adapter for Spark {pyspark.__version__}: {reason}")
 
 

@@ -1,7 +1,5 @@
 """The layouts that only the adapter needs; see `read/layouts.py`."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ A lookup runs in the driver's child, so that an application has one copy of the 
 filter it. Either may return further rows, because Spark's join tests the condition again.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time

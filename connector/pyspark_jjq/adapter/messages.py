@@ -1,7 +1,5 @@
 """The JSON of the adapter's requests, by family. A request has only the fields that its operation needs."""
 
-from __future__ import annotations
-
 from typing import Any, Literal, TypedDict
 
 Json = dict[str, Any]

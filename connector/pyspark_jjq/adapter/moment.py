@@ -1,7 +1,5 @@
 """The topics and end offsets that one statement's reads and write share. The adapter passes them between requests."""
 
-from __future__ import annotations
-
 from typing import TypedDict
 
 from jjq import ReadPoint, Topic

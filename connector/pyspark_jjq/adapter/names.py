@@ -1,7 +1,5 @@
 """Finds a request's store and topic by their names. A namespace is a prefix: `sales.orders` is a table of `sales`."""
 
-from __future__ import annotations
-
 from jjq import InvalidName, Store, StoreNotFound, Topic
 from jjq.api import table_names
 from jjq.model import check_name

@@ -1,7 +1,5 @@
 """Requests about namespaces. One exists if CREATE SCHEMA has declared it, or if a table or view's name begins with it."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """The options of a catalog, and those that a query may add to a read or write of one of its tables."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Mapping
 

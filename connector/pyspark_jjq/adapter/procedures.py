@@ -1,7 +1,5 @@
 """The calls of `pyspark_jjq.Table` that SQL has no statement for. They arrive as CALL statements, with JSON."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable

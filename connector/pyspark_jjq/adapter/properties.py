@@ -1,7 +1,5 @@
 """Conversion between a table's properties, which are text, and a topic's partition count and settings."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import fields
 from typing import Any

@@ -1,7 +1,5 @@
 """Checks a real-time query on the driver, and prepares the source and sink that its tasks run."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Iterable, Mapping

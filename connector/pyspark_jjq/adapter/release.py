@@ -3,6 +3,8 @@
 import socket
 import sys
 
+lazy from jjq import InvalidArgument
+
 RELEASE = "0.18.0.dev0"  # equals `jjq.__version__`; importing that would load Arrow before the host has started
 UNNAMED_RELEASE = "0.17.0 or earlier"  # those jars do not name their release
 JAR_RELEASE_VARIABLE = "JJQ_JAR_RELEASE"  # the host passes the jar's release to its children in it
@@ -12,8 +14,6 @@ def check_jar_release(jar_release: str, jar: str = "Spark's jar") -> None:
     """Raise InvalidArgument unless a jar comes from this release."""
     if jar_release == RELEASE:
         return
-    from jjq import InvalidArgument
-
     raise InvalidArgument(
         f"{jar} is from jjq {jar_release}, but {sys.executable} on {socket.gethostname()} has jjq {RELEASE}; install "
         "the newer release on the driver or Spark Connect server and on all executors, write the jar again with "

@@ -1,7 +1,5 @@
 """The requests of the Java adapter. `messages` declares their fields, and their answers are JSON too."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Checks that a statement which writes whole rows neither undoes a change nor drops a column silently."""
 
-from __future__ import annotations
-
 import json
 import logging
 import re

@@ -1,7 +1,5 @@
 """Batch reads of a table: its columns and filters, its moment, its row count and its size."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace

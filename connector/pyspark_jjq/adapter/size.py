@@ -4,8 +4,6 @@ The plan gives the rows that statistics cannot rule out. A bounded sample of the
 share that passes the filter. The estimate errs on the high side, because a large broadcast exhausts the driver.
 """
 
-from __future__ import annotations
-
 import bisect
 import itertools
 import math

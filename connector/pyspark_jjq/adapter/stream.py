@@ -1,7 +1,5 @@
 """A stream as TopicStream.java sees it. The adapter gives it a start and a limit on every version of Spark."""
 
-from __future__ import annotations
-
 import json
 import logging
 from collections.abc import Callable, Iterator, Sequence

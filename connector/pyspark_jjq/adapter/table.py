@@ -3,8 +3,6 @@
 `NAME` is a topic's current rows if it is keyed, and otherwise its records. `changes.NAME` is always its records.
 """
 
-from __future__ import annotations
-
 import copy
 import json
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """The read-only table `NAME$versions`, which has the rows of `Topic.versions`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any, cast

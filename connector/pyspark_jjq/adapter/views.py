@@ -1,7 +1,5 @@
 """The requests about stored views. Views.java defines the JSON of a view."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from jjq import InvalidArgument, InvalidName, StoreNotFound, Topic

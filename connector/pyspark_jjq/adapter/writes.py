@@ -1,7 +1,5 @@
 """The writers for a table: appends, overwrites, and the changes of DELETE, UPDATE and MERGE."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Records where the output may differ from the source table, in a topic beside it and in the same commit."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging

@@ -1,7 +1,5 @@
 """Writes each micro-batch of change events to a keyed topic, in order and in one commit."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import itertools
@@ -9,9 +7,9 @@ import uuid
 from collections import deque
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 import pyarrow as pa
+lazy from pyspark.sql import DataFrame
 
 import jjq
 from jjq.access.offset_translation import translate
@@ -32,9 +30,6 @@ from pyspark_jjq.debezium.notes import Notes
 from pyspark_jjq.debezium.saved_types import SavedTypes
 from pyspark_jjq.write.identity import QUERY_ID
 from pyspark_jjq.write.query_records import query_in_session, written_topic
-
-if TYPE_CHECKING:
-    from pyspark.sql import DataFrame
 
 _HEADERS = pa.list_(pa.struct([("key", pa.string()), ("value", pa.binary())]))
 

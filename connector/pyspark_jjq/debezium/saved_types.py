@@ -1,7 +1,5 @@
 """Keeps the source tables' last types in a topic beside the output, so that a restarted job notices a changed type."""
 
-from __future__ import annotations
-
 import json
 import logging
 from collections.abc import Mapping

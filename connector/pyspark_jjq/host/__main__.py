@@ -1,7 +1,5 @@
 """`python -m pyspark_jjq.host JAR_RELEASE SPARK_VERSION SPARK_PATH`, which Host.java runs."""
 
-from __future__ import annotations
-
 import faulthandler
 import importlib.util
 import logging

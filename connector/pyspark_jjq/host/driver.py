@@ -1,7 +1,5 @@
 """The requests of a driver. Only a stream keeps state, and it has a link of its own."""
 
-from __future__ import annotations
-
 import json
 import pickle
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Runs the parts of a large correction as a Spark job, in the middle of a driver's request. See RewriteJob.java."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import pickle

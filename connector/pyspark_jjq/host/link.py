@@ -4,8 +4,6 @@ A message is a number of parts, the length of each, and their bytes. The first p
 which hold pickles or Arrow IPC.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import pickle

@@ -8,8 +8,6 @@ A child exits when the JVM has closed all its links, even during a call to a sto
 when its standard input closes. Both also happen if the JVM is killed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import os

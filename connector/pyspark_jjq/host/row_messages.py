@@ -1,7 +1,5 @@
 """Encodes rows as the attachments that TaskReads.java reads."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 import pyarrow as pa

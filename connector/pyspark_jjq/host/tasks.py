@@ -1,7 +1,5 @@
 """The requests of a task. Its child serves one task at a time, and is then reused."""
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Checks that reject a job's flags before Spark starts."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

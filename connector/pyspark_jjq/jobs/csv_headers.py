@@ -1,7 +1,5 @@
 """Checks a CSV header before Spark starts, because Spark's own error for a mismatch is pages long."""
 
-from __future__ import annotations
-
 import bz2
 import contextlib
 import csv

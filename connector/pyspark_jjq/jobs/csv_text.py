@@ -4,8 +4,6 @@ Spark replaces such bytes with U+FFFD. A valid file can contain that character t
 of its file. Other files are not read again.
 """
 
-from __future__ import annotations
-
 import functools
 from pathlib import Path
 from urllib.parse import unquote

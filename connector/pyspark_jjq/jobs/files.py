@@ -4,8 +4,6 @@ In both cases Spark's file source lists the files and records them in the checkp
 runs.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """The argument parser of a job, its common flags and its argument types."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

@@ -1,7 +1,5 @@
 """Runs a job's query, prints its progress and turns errors into exit codes."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import fcntl

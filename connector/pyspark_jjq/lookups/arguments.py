@@ -1,7 +1,5 @@
 """Checks the arguments `on` and `columns` of a lookup against its table."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 
 import pyarrow as pa

@@ -3,18 +3,18 @@
 Spark imports this module on every data source lookup, so other imports are inside the function.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Unpack
+from typing import Unpack
+
+lazy from pyspark.sql import DataFrame, functions
 
 from pyspark_jjq.minimum_spark import require_spark_4
 from pyspark_jjq.registration import is_remote
-
-if TYPE_CHECKING:
-    from pyspark.sql import DataFrame
-
-    from pyspark_jjq.options.keywords import ConnectionKeywords
+lazy from jjq import InvalidArgument
+lazy from pyspark_jjq.lookups import arguments, key_columns, udfs
+lazy from pyspark_jjq.lookups.matcher import IS_FOUND, Matcher, value_name
+lazy from pyspark_jjq.lookups.table import TableAddress
+lazy from pyspark_jjq.options.keywords import ConnectionKeywords
 
 _LEFT_JOINS = ("left", "leftouter", "left_outer")
 _MATCH = "_jjq_match"  # the temporary column with the table's row
@@ -43,12 +43,6 @@ def lookup(
     file. Call `isEmpty()` on `frame` or on a persisted result, because it otherwise ends a worker and its copy of the table.
     """
     require_spark_4()
-    from pyspark.sql import DataFrame, functions
-
-    from jjq import InvalidArgument
-    from pyspark_jjq.lookups import arguments, key_columns, udfs
-    from pyspark_jjq.lookups.matcher import IS_FOUND, Matcher, value_name
-    from pyspark_jjq.lookups.table import TableAddress
 
     if not isinstance(frame, DataFrame):
         raise InvalidArgument(f"lookup takes a Spark DataFrame and then a topic's name, not {type(frame).__name__}")

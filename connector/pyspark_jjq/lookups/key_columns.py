@@ -4,8 +4,6 @@ Spark converts text and times, because it knows the session's time zone. Numbers
 them to the key, which may have been widened by then. Types for which one value can equal several keys are refused.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The work of a lookup's tasks: Arrow keys in, and one row of the current table out for each."""
 
-from __future__ import annotations
-
 import functools
 import uuid
 from collections.abc import Iterator, Mapping, Sequence

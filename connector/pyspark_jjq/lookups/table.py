@@ -1,7 +1,5 @@
 """Where a lookup's table is, and which columns it has."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace

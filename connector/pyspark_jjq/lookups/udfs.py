@@ -4,8 +4,6 @@ Spark 4.0 has no Arrow UDFs. Its pandas UDFs would round integers beside nulls, 
 such keys travel as text, and the results in forms that pandas leaves alone.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import pickle
@@ -15,6 +13,7 @@ from typing import Any
 
 import pyarrow as pa
 from pyspark.sql import Column, SparkSession, functions, types
+lazy import pandas as pd
 
 from jjq import JjqError, SchemaMismatch
 from pyspark_jjq import versions
@@ -115,8 +114,6 @@ def _declare_iterator(function: Any, column_class: Any, result_class: Any) -> No
 
 def _call_pandas_udf(matcher: Matcher, keys: Sequence[KeyColumn]) -> Column:
     """Return a column with each row's match, computed by a pandas UDF because Spark 4.0 has no Arrow UDFs."""
-    import pandas as pd
-
     for column in matcher.spark_columns:
         if '"type":"udt"' in column.dataType.json():
             raise SchemaMismatch(
@@ -154,8 +151,6 @@ def _decode_key(series: Any, data_type: types.DataType) -> pa.Array:
 
 
 def _to_series(values: pa.Array, field: types.StructField) -> Any:
-    import pandas as pd
-
     if not pa.types.is_nested(values.type):
         return pd.Series(pd.arrays.ArrowExtensionArray(values))
     return pd.Series([_to_object(value, field.dataType) for value in values.to_pylist()], dtype=object)

@@ -1,7 +1,5 @@
 """Parsing of the options that bound a read, such as startingOffsets and endingTimestamp."""
 
-from __future__ import annotations
-
 import ast
 import functools
 import json

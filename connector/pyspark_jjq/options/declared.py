@@ -1,7 +1,5 @@
 """The names, defaults and meanings of the options of `format("jjq")`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from jjq.scans.feed_commits import COMMIT_TYPES

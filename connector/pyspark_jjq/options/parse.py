@@ -4,8 +4,6 @@ Names and meanings follow Spark's Kafka source where it has an equivalent. To ad
 add a field to SourceOptions or SinkOptions, and set it in `parse_source` or `parse_sink`.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

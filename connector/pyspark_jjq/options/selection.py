@@ -1,7 +1,5 @@
 """Selection of topics and partitions: the subscribe, topic, subscribePattern and assign options."""
 
-from __future__ import annotations
-
 import functools
 import re
 import warnings

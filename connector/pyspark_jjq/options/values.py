@@ -1,7 +1,5 @@
 """Parsing of option values: name lists, numbers and JSON."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from typing import Any

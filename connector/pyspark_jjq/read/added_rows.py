@@ -4,8 +4,6 @@ The new rows follow the old end offsets. Releases up to 0.17.0 could instead ren
 among them by `_timestamp`. A checkpoint may be from before such an overwrite, so the timestamps are then compared.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The streaming reader for Spark 4.2 and later, which adds admission control and the AvailableNow trigger."""
 
-from __future__ import annotations
-
 from pyspark.sql.streaming.datasource import ReadAllAvailable, ReadLimit, ReadMaxRows, SupportsTriggerAvailableNow
 
 from pyspark_jjq.errors import message_first

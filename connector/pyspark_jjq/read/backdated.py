@@ -1,7 +1,5 @@
 """Starting and ending times in a topic whose overwrites have written old rows after newer records."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 

@@ -1,7 +1,5 @@
 """Batch reads. Spark pickles a reader and sends it to the tasks, so it holds only options and the row format."""
 
-from __future__ import annotations
-
 import logging
 import zlib
 from collections.abc import Iterator, Mapping, Sequence

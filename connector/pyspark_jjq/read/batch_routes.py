@@ -1,7 +1,5 @@
 """Finds the route of a change feed's batch read that starts before a correction. `route_tasks` plans its tasks."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping
 

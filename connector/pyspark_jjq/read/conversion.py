@@ -1,7 +1,5 @@
 """Conversion of one topic's stored batches to the batches that Spark receives."""
 
-from __future__ import annotations
-
 import pyarrow as pa
 
 from jjq import SchemaMismatch

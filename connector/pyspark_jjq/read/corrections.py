@@ -6,8 +6,6 @@ If a replaced topic is gone, the stream reads that topic's stretch from a succes
 Its position then has the successor's ID and offsets, but still the version of that stretch.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace

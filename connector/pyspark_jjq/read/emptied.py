@@ -3,8 +3,6 @@
 A change feed lacks the deletes of the removed rows, so that is a loss.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Mapping

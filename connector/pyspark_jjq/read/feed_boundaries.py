@@ -1,7 +1,5 @@
 """Resolves a starting or ending option of a change feed's stream that lies in a replaced topic."""
 
-from __future__ import annotations
-
 from jjq.history.stretches import TopicPositions
 from jjq.scans.feed_positions import feed_position
 from jjq.scans.feed_ranges import find_route

@@ -8,8 +8,6 @@ has the earlier position in `since`, so a repeat needs no other state.
 read, because a restarted query already has the current topic's columns.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Resolves the versions and times that bound a change feed."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -4,8 +4,6 @@ Spark polls a query's sources in turn, about every 10 ms, so one source's pause 
 jjq's. A source therefore infers their activity from the micro-batches that it did not cause.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Collection

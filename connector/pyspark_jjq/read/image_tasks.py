@@ -1,7 +1,5 @@
 """Divides the changes of one swap among Spark's tasks."""
 
-from __future__ import annotations
-
 import bisect
 import itertools
 from collections.abc import Collection, Sequence

@@ -12,8 +12,6 @@ Spark asks for the schema before it plans a read, and may do so in another proce
 exactly if the read returns changes, so both steps reach the same decision.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

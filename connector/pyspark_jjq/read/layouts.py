@@ -3,8 +3,6 @@
 A layout names no files, so it gives the same tasks whatever a query prunes and whatever maintenance has rewritten.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import os

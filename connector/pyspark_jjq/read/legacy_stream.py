@@ -6,8 +6,6 @@ trigger returns the ends of all partitions, and `partitions` checks for data los
 The adapter has a reader of its own, whose streams work as on later versions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from pyspark.sql.datasource import InputPartition

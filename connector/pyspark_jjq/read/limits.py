@@ -1,7 +1,5 @@
 """Admission control: when a micro-batch starts and how much of the backlog it takes."""
 
-from __future__ import annotations
-
 import functools
 import time
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Plans the records of a micro-batch from its offsets alone, so that a repeat has the same rows even if the options changed."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace

@@ -5,8 +5,6 @@ restart delivers it. A query that leaves out some columns would leave out the ne
 for the fields of a struct. The option failOnNewColumns overrides both.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Iterator, Sequence
 

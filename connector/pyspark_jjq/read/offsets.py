@@ -25,8 +25,6 @@ With subscribePattern, offsets have the `"pattern"`, and with assign the `"assig
 and the `"feed":true` of a change feed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Pure functions that divide a micro-batch limit among partitions and split record ranges into tasks."""
 
-from __future__ import annotations
-
 import bisect
 import heapq
 import math

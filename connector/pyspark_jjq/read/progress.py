@@ -1,7 +1,5 @@
 """Subscribers that mirror a query's committed offsets, so that its lag is visible outside Spark."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging

@@ -1,7 +1,5 @@
 """The batch reader for the option pushDownPredicate."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable
 from dataclasses import replace

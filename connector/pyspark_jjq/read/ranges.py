@@ -1,7 +1,5 @@
 """Resolution of a read's boundaries to offset ranges and slices, and the data loss policy."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from typing import Any

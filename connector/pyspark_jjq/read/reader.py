@@ -3,8 +3,6 @@
 Each process opens the store itself.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections.abc import Iterable, Iterator, Mapping, Sequence

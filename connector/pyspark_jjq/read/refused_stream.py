@@ -4,8 +4,6 @@ If `streamReader` raises an error, PySpark tries to stop the reader that it neve
 UnboundLocalError. It does show the errors of a reader's methods, which it calls before it plans a micro-batch.
 """
 
-from __future__ import annotations
-
 from typing import NoReturn
 
 from pyspark.sql.datasource import DataSourceStreamReader

@@ -4,8 +4,6 @@ Planning finds such a table. With the adapter, RepeatedScans.java then counts th
 it, Spark plans only once, so the scan's first task counts them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import logging

@@ -4,8 +4,6 @@ That is the swap which a change feed crosses. On Spark 4.0 and 4.1, a run's firs
 start, so that micro-batch may have any number of replaced topics and swaps. Their tasks are in the order of the changes.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace

@@ -4,8 +4,6 @@ The stream continues from those offsets as it would from a checkpoint's, with th
 and corrections. `resume_marks` describes how the sink learns of that start.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 

@@ -5,8 +5,6 @@ one task, so the order of tasks is the order of the changes. The tasks depend on
 query's filters or on the current files.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 from typing import NamedTuple

@@ -6,8 +6,6 @@ has `_deleted`, so that a delete never looks like a row. A change feed has `_cha
 on request the commit columns.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections import ChainMap
 from collections.abc import Iterator, Mapping, Sequence

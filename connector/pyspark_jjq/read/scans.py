@@ -1,7 +1,5 @@
 """Expresses the options of a read in the terms of the library's scans."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace

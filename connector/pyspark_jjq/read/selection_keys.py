@@ -1,7 +1,5 @@
 """Adds a source's selection to its offsets, so that the store can tell which records the query has yet to read."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from pyspark_jjq.options.boundaries import Version

@@ -1,7 +1,5 @@
 """Measures the stored bytes of a backlog, for maxBytesPerTrigger."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from jjq import Slice, TopicDeleted

@@ -1,7 +1,5 @@
 """Tells a new query how much it skips of topics without a schema, which start at the end as in Kafka's source."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 

@@ -6,8 +6,6 @@ where a DataFrame keeps its first use. Nor can it tell whether the plan is older
 micro-batch, a plan's first task raises an error if the topics have changed since the planning.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Logs where a stream starts and why, and what resumeWriter cannot do for it."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 

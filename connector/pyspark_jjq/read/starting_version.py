@@ -4,8 +4,6 @@ The stream starts as if its checkpoint ended with the previous version. If that 
 the correction as any other does: it stops, or passes over it with skipChangeCommits.
 """
 
-from __future__ import annotations
-
 import contextlib
 
 from jjq import DataLoss, InvalidArgument, SchemaMismatch, Topic

@@ -3,8 +3,6 @@
 A reader stays in one Python process for the lifetime of the query.
 """
 
-from __future__ import annotations
-
 import functools
 import time
 from collections.abc import Iterator, Mapping, Sequence

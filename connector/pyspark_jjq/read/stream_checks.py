@@ -1,7 +1,5 @@
 """Compares a stream's checkpoint with its options and with the topics as they are now."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping
 from dataclasses import replace

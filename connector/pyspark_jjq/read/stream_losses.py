@@ -1,7 +1,5 @@
 """The ways in which a stream's topics can stop matching its checkpoint, and the advice for each."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Collection
 

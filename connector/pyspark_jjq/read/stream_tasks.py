@@ -5,8 +5,6 @@ records the result: `"tasks":[[[["t",0,1200],["t",1,990]],…]]`. It has a layou
 lists the topic, partition and first offset of each task's runs. Without it, the offsets alone decide.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Groups table scans into tasks. All records of a key are in one partition, so tasks need no shuffle."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Moves positions from a corrected topic to a successor that keeps its offsets."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Ends a change feed's micro-batches between commits, so that its consumers see only states that the table has had."""
 
-from __future__ import annotations
-
 import bisect
 import contextlib
 from collections.abc import Callable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """The sink of a real-time task. It appends rows at once, so a repeated task writes them again."""
 
-from __future__ import annotations
-
 import pyarrow as pa
 from pyspark.sql.types import StructType
 

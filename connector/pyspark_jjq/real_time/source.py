@@ -6,8 +6,6 @@ another. Spark may end a batch after any row, and that row then determines the p
 Without a broker, a task that has caught up spends the time between sweeps in the engine's waiting read, which is faster.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import time
@@ -32,6 +30,7 @@ from pyspark_jjq.read.rows import RowFormat
 from pyspark_jjq.read.scans import SparkLog
 from pyspark_jjq.read.stream import BaseStreamReader
 from pyspark_jjq.stores import DriverPath, TopicView, fetch_views, polled_store, with_retries
+lazy from jjq.engine.consume.tail import tail
 
 log = logging.getLogger("jjq.spark")
 
@@ -177,8 +176,6 @@ class RealTimeSource(BaseStreamReader):
 
     def _tail(self, topic: Topic, seconds: float) -> Iterator[pa.RecordBatch]:
         """Yield records as they arrive, waiting up to `seconds`, and track the positions that they reach."""
-        from jjq.engine.consume.tail import tail  # a broker's clients do not load the engine
-
         positions = {p: LogPosition(position.offset, position.lineage) for p, position in self._positions.items()}
         store = polled_store(self.options.path)
         converter = self._converter

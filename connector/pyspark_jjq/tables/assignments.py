@@ -1,7 +1,5 @@
 """Checks the conditions and assignments of a call, and finds the assigned columns."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

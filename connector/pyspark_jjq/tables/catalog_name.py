@@ -1,7 +1,5 @@
 """Resolves a table's name as Spark does, and calls the procedures of its catalog."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Lets a caller of `Table` tell a conflict with another writer from a mistake."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Converts assigned values as Delta Lake does, where Spark would refuse them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from pyspark.errors import AnalysisException, ParseException

@@ -1,7 +1,5 @@
 """The builder of a table, which runs CREATE TABLE or REPLACE TABLE."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import NoReturn, Self
 

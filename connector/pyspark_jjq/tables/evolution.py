@@ -1,7 +1,5 @@
 """Finds the columns and nested fields that a merge with schema evolution adds to its table."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from pyspark.sql.types import ArrayType, DataType, MapType, NullType, StructField, StructType

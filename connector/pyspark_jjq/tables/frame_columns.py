@@ -7,8 +7,6 @@ Spark resolves a merge's names before its lambdas, and fails on a name within on
 lambda variable, as it does in SQL text. Spark later takes a variable that no lambda declares for a column.
 """
 
-from __future__ import annotations
-
 import copy
 import re
 from collections import deque
@@ -16,6 +14,14 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from pyspark.sql import Column, DataFrame
+lazy from pyspark.sql.connect.column import Column as RemoteColumn
+lazy from pyspark.sql.connect.expressions import (
+    ColumnReference,
+    Expression,
+    LambdaFunction,
+    UnresolvedNamedLambdaVariable,
+)
+lazy from pyspark.sql.connect.plan import LogicalPlan
 
 from jjq import InvalidArgument
 from pyspark_jjq.registration import is_remote
@@ -85,9 +91,6 @@ class ReturnedFrames:
         return Column(jvm.org.apache.spark.sql.classic.ExpressionUtils.column(new_expression))
 
     def _rebind_remote(self, column: Column, source: DataFrame, qualifier: Sequence[str]) -> Column:
-        from pyspark.sql.connect.column import Column as RemoteColumn
-        from pyspark.sql.connect.expressions import ColumnReference, UnresolvedNamedLambdaVariable
-
         source_plan = _plan_of(source)
         source_plan_ids = set(_plan_ids(source_plan))
 
@@ -116,8 +119,6 @@ def _plan_of(frame: Any) -> Any:
 
 def _plan_ids(node: Any) -> Iterator[int]:
     """Yield the IDs of a Spark Connect plan and of its inputs."""
-    from pyspark.sql.connect.plan import LogicalPlan
-
     yield node._plan_id
     for value in vars(node).values():
         if isinstance(value, LogicalPlan):
@@ -126,8 +127,6 @@ def _plan_ids(node: Any) -> Iterator[int]:
 
 def _map_references(node: Any, rewrite: Callable[[Any, bool], Any], is_in_lambda: bool = False) -> Any:
     """Return a copy of a Spark Connect expression in which `rewrite` has replaced each reference to a column."""
-    from pyspark.sql.connect.expressions import ColumnReference, Expression, LambdaFunction
-
     if isinstance(node, ColumnReference):
         return rewrite(node, is_in_lambda)
     if type(node) in (list, tuple):

@@ -1,7 +1,5 @@
 """`Table.optimize` and `Table.vacuum`."""
 
-from __future__ import annotations
-
 import functools
 import logging
 from collections.abc import Sequence

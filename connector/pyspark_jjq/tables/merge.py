@@ -1,7 +1,5 @@
 """The builder of a merge, which runs as Spark's `mergeInto`."""
 
-from __future__ import annotations
-
 import logging
 import re
 import uuid

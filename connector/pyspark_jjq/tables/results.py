@@ -1,7 +1,5 @@
 """The DataFrames that `Table` returns. They have Delta Lake's columns, with null for what jjq does not know."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

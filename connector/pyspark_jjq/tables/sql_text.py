@@ -1,7 +1,5 @@
 """Writes names, text and types as SQL, and parses qualified names."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """`Table`, the counterpart of Delta Lake's `DeltaTable`."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any, NoReturn
 

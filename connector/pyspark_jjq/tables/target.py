@@ -1,7 +1,5 @@
 """The table that a call changes, with its alias."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from pyspark.sql import DataFrame

@@ -6,8 +6,6 @@ with topics(spark) as t:
     assert_df_equality(t.frame("late"), expected)
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys
@@ -15,19 +13,21 @@ import tempfile
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy from pyspark.errors import StreamingQueryException
+lazy from pyspark.sql import DataFrame, SparkSession
+lazy from pyspark.sql.streaming.query import StreamingQuery
+lazy from pyspark.sql.streaming.readwriter import DataStreamWriter
+lazy from pyspark.sql.types import DataType
 
 import jjq
 from jjq import InvalidArgument
 from jjq.catalog.rewinding import rewound_writers
 from pyspark_jjq.registration import register
 from pyspark_jjq.testing.checkpoint import Checkpoint
-
-if TYPE_CHECKING:
-    from pyspark.sql import DataFrame, SparkSession
-    from pyspark.sql.streaming.query import StreamingQuery
-    from pyspark.sql.streaming.readwriter import DataStreamWriter
-    from pyspark.sql.types import DataType
+lazy from pyspark_jjq.stores import find_topic
+lazy from pyspark_jjq.testing.rows import prepare, push
 
 _SESSION_SETTINGS = {
     "spark.master": "local[2]",
@@ -44,8 +44,6 @@ def session(settings: Mapping[str, str] | None = None) -> Iterator[SparkSession]
 
     If a session is already active, it gets the settings and the registration instead, and keeps running.
     """
-    from pyspark.sql import SparkSession
-
     owns_session = SparkSession.getActiveSession() is None
     configuration: dict[str, Any] = dict(settings or {})
     if owns_session:
@@ -101,9 +99,6 @@ class Topics:
         schema; without one, bytes or text create a topic without columns. `keys` and `headers` have an item for each
         row, as in `Topic.push_many`. `settings` go to `create_topic`. They and `schema` must match an existing topic.
         """
-        from pyspark_jjq.stores import find_topic
-        from pyspark_jjq.testing.rows import prepare, push
-
         target_topic = find_topic(self.store, topic)
         records, columns = prepare(self.spark, rows, schema, is_new=target_topic is None)
         if target_topic is None or columns is not None or settings:  # raises if an existing topic differs
@@ -164,8 +159,6 @@ class Topics:
 
     def _repeat_earlier_batch(self, writer: DataStreamWriter, name: str, batch: int) -> None:
         """Run an earlier micro-batch again, with the checkpoint and the store's writers rewound to that batch."""
-        from pyspark.errors import StreamingQueryException
-
         checkpoint = Checkpoint(self._checkpoints / name)
         catalog = self.store.context.catalog
         try:

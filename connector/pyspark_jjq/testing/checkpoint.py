@@ -1,7 +1,5 @@
 """Edits a stopped query's checkpoint, so that Spark repeats micro-batches."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Fixtures for pytest. Enable them with `pytest_plugins = ["pyspark_jjq.testing.fixtures"]` in `conftest.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

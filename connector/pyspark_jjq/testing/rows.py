@@ -1,7 +1,5 @@
 """Pushes test data in the forms that `Topic.push_many` or Spark's `createDataFrame` accept."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 

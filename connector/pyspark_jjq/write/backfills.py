@@ -4,8 +4,6 @@ Every batch overwrite passes through here. The checks run in its commit, because
 adapter, its session's mode known.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Callable, Sequence

@@ -3,8 +3,6 @@
 The library checks a batch as a whole. So a refused batch is halved until single rows remain, with the same checks.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import NamedTuple

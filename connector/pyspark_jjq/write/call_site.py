@@ -4,18 +4,15 @@ A name must stay the same when other lines of the function are edited, and when 
 from the identifiers and constants of each call on the stack, and not from line numbers or data.
 """
 
-from __future__ import annotations
-
 import dis
 import functools
 import hashlib
 import inspect
 import re
 from types import CodeType
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
-if TYPE_CHECKING:
-    from pyspark.sql import DataFrame
+lazy from pyspark.sql import DataFrame
 
 _LABEL_CHARS = 80  # characters of a name that are for error messages
 _CONDITION = re.compile(r"^[ \t:+-]*((?:Filter|Join) .*)$", re.MULTILINE)

@@ -1,7 +1,5 @@
 """Finds what a micro-batch reads. Spark does not tell a sink, but logs it in the checkpoint before the batch runs."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json
@@ -13,6 +11,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from pyspark import TaskContext
+lazy from py4j.protocol import Py4JError
 
 from jjq import InvalidArgument
 from pyspark_jjq.options.parse import to_local_path
@@ -94,8 +93,6 @@ def read_in_session(session: Any, query_id: str, batch: int) -> LoggedBatch:
 
     This relies on Spark's internals, and returns an empty LoggedBatch if they fail.
     """
-    from py4j.protocol import Py4JError
-
     try:
         jvm = session._jvm
         queries = session._jsparkSession.sharedState().activeStreamingQueries()

@@ -4,8 +4,6 @@ A topic without a schema takes Kafka's columns: value, and optionally key, heade
 topic with a schema takes columns by name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pyarrow as pa

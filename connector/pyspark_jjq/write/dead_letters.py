@@ -1,7 +1,5 @@
 """The sink option deadLetter: its topic, and the dead letters for rows that their own topic cannot store."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The target of a write: creating its topics, and staging rows for them."""
 
-from __future__ import annotations
-
 import abc
 from collections.abc import Iterator, Sequence
 from dataclasses import KW_ONLY, dataclass, field

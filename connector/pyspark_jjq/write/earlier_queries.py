@@ -3,8 +3,6 @@
 The store cannot tell a job with a new checkpoint from a second job that selects other rows, so nothing is refused.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """The target of DELETE, UPDATE and MERGE in a table without a key."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 

@@ -4,8 +4,6 @@ That library gives an empty array no offsets, as for the maps in an ARRAY<MAP> c
 offset all the same when it measures or copies the column, which can crash the process.
 """
 
-from __future__ import annotations
-
 import pyarrow as pa
 
 

@@ -1,20 +1,17 @@
 """Finding the streaming query, and its run, on whose behalf a task or a foreachBatch function writes."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 import time
 import uuid
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
+
+lazy from pyspark import SparkContext
+lazy from pyspark.sql import SparkSession
+lazy from pyspark.sql.streaming.query import StreamingQuery
 
 from jjq import InvalidArgument
 from jjq.history.writer_names import WriterName
-
-if TYPE_CHECKING:
-    from pyspark import SparkContext
-    from pyspark.sql import SparkSession
-    from pyspark.sql.streaming.query import StreamingQuery
 
 # Properties of the thread that runs a query, and of its tasks. The job group is the run ID.
 QUERY_ID = "sql.streaming.queryId"

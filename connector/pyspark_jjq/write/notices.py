@@ -1,7 +1,5 @@
 """Warnings about what a write ignores. Each is cached, so that a process logs it once for a store and topic."""
 
-from __future__ import annotations
-
 import logging
 from functools import lru_cache
 

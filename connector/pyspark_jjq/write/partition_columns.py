@@ -1,7 +1,5 @@
 """The columns of PARTITIONED BY. They are a property of the topic, and only decide what a dynamic overwrite replaces."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Chooses the library's write plan for a Spark write."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Literal

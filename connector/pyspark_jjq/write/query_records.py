@@ -1,7 +1,5 @@
 """Describes a micro-batch's query for its commit, and checks that resumeWriter can keep its promise."""
 
-from __future__ import annotations
-
 import functools
 import logging
 import uuid

@@ -4,8 +4,6 @@ Spark creates the table without the writer's options. A property therefore marks
 write, which may be only in a later run.
 """
 
-from __future__ import annotations
-
 import contextlib
 
 from jjq import Forbidden

@@ -4,8 +4,6 @@ Spark drops the `partitionBy` of a `format("jjq")` stream without `register`, an
 partitioning of such a stream is unknown.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from typing import NamedTuple

@@ -4,8 +4,6 @@ Files cost a task one write for each partition. The driver instead stages the ro
 gives one file per partition in a directory, and no object at all in a shared store.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ inserts and deletes, but the files do not say which rows those are. Beyond that 
 therefore go to separate stages. The first stage keeps the kind of rows that it already has.
 """
 
-from __future__ import annotations
-
 import math
 
 import pyarrow as pa

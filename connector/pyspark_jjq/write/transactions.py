@@ -1,7 +1,5 @@
 """Delta Lake's `txnAppId` and `txnVersion`, as options of a batch write or as settings of its session."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable
 

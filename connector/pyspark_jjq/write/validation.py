@@ -1,7 +1,5 @@
 """Checks a write's options and columns against its topic, and chooses its destination."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import replace
 

@@ -4,8 +4,6 @@ Nothing that a task writes is visible yet; see `task_output`. The driver assigns
 also records (writer, batch). Task retries, driver crashes and replayed micro-batches therefore cannot duplicate rows.
 """
 
-from __future__ import annotations
-
 import functools
 import json
 import logging

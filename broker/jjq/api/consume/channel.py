@@ -3,8 +3,6 @@
 An unacknowledged record is delivered again when its consumer times out, requeues it, closes or dies.
 """
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import threading

@@ -1,7 +1,5 @@
 """What callers put into dead letters and ask of them: the reason for a failure, and the offsets to revive."""
 
-from __future__ import annotations
-
 import traceback
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Descriptions of Kafka's consumer groups."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, replace
 from typing import Any

@@ -13,8 +13,6 @@ Messages and confirmations have the same shape as in redis-py. A subscription re
 which it subscribed, so messages wait until it asks for them. It ends with its process.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import inspect

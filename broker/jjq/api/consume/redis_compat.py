@@ -1,7 +1,5 @@
 """Argument and result conventions of redis-py's pub/sub interface."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Iterable, Iterator, KeysView
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """Calls the handler of `Channel.run` in threads, and that of `Channel.arun` in tasks, until the worker is stopped."""
 
-from __future__ import annotations
-
 import contextlib
 import contextvars
 import decimal
@@ -14,16 +12,14 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy import asyncio
 
 from jjq.api.consume.stop_signals import forward_stop_signals
 from jjq.api.consume.worker import ACK, RELEASE, ChannelWorker, Job, Settlement, WorkerSettings, log, requeue
 from jjq.base.awaiting import in_thread
 from jjq.base.clock import monotonic
 from jjq.errors import InvalidArgument
-
-if TYPE_CHECKING:
-    import asyncio
 
 Handler = Callable[[Any], object]
 
@@ -128,8 +124,6 @@ class ThreadRunner(_Runner):
 
 class TaskRunner(_Runner):
     def __init__(self, channel: Any, handler: Handler, settings: WorkerSettings) -> None:
-        import asyncio
-
         self._loop = asyncio.get_running_loop()
         self._stopping = asyncio.Event()
         super().__init__(handler, settings, self._dispatch_soon)
@@ -137,8 +131,6 @@ class TaskRunner(_Runner):
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def run(self) -> None:
-        import asyncio
-
         worker = self._worker
         with forward_stop_signals(functools.partial(self._on_stop_signal, worker)):
             worker.start()
@@ -155,8 +147,6 @@ class TaskRunner(_Runner):
             raise worker.error
 
     async def _shut_down(self) -> None:
-        import asyncio
-
         try:
             for pause in self._grace_pauses(self._worker):
                 await asyncio.sleep(pause)
@@ -165,8 +155,6 @@ class TaskRunner(_Runner):
 
     async def _end(self) -> None:
         """Cancels the handlers that are still running, and waits for the worker's last requests."""
-        import asyncio
-
         try:
             for task in self._tasks:
                 task.cancel()
@@ -203,8 +191,6 @@ class TaskRunner(_Runner):
             self._worker.finish(job, settlement)
 
     async def _work(self, job: Job) -> Settlement:
-        import asyncio
-
         limit = asyncio.timeout(self._settings.time_limit_s)
         try:
             async with limit:
@@ -225,8 +211,6 @@ class TaskRunner(_Runner):
 
 async def _despite_cancellation(task: asyncio.Task[None]) -> None:
     """Waits for a task to end, and then raises any cancellation that the caller got meanwhile."""
-    import asyncio
-
     anyio = sys.modules.get("anyio")
     cancellation = None
     # AnyIO would repeat its cancellation in every iteration of the loop, which takes a whole core.

@@ -1,7 +1,5 @@
 """Acknowledges the deliveries of concurrent coroutines with one request. See `jjq.base.shared_calls`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

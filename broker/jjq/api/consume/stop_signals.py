@@ -1,7 +1,5 @@
 """Passes SIGTERM and SIGINT to the workers of the main thread, and restores the program's handlers afterwards."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import threading

@@ -4,8 +4,6 @@ A cursor holds the next offset and its lineage for each partition. `pop` and `pe
 iteration start there, advance in memory, and move the cursor on `commit`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import threading

@@ -3,8 +3,6 @@
 One thread receives and another settles and touches, so each request carries all the work that arose during the last.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

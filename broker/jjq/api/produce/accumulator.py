@@ -1,14 +1,13 @@
 """A producer's pending batches and the futures of their records."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import threading
 import time
 from collections import deque
 from collections.abc import Callable, Generator, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy import asyncio
 
 import pyarrow as pa
 
@@ -22,9 +21,6 @@ from jjq.columns.row_format import RowFormat
 from jjq.errors import JjqError, RecordTooLarge, SchemaMismatch, StoreError, TopicDeleted
 from jjq.format.requests import OVERHEAD_BYTES, Append, TopicAppend
 from jjq.model import Position
-
-if TYPE_CHECKING:
-    import asyncio
 
 log = logging.getLogger("jjq.producer")
 _MAX_BYTES = 1 << 30  # so that each column fits in one Arrow array
@@ -309,8 +305,6 @@ class PendingBatch:
 
         All records of the batch share the event, so that the loop is woken only once.
         """
-        import asyncio  # slow to import
-
         loop = asyncio.get_running_loop()
         if loop not in self._events:
             event = asyncio.Event()

@@ -1,7 +1,5 @@
 """A stage whose rows need no commit, so that a connector can use the same code for appends and for atomic writes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pyarrow as pa

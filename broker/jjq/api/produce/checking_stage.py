@@ -1,7 +1,5 @@
 """A stage that only checks rows, so that a writer can find those that a real stage would refuse."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,13 +1,12 @@
 """The producers of a process, and what happens to them when a store closes or the process exits or forks."""
 
-from __future__ import annotations
-
 import atexit
 import logging
 import sys
 import weakref
 from collections.abc import Callable
 from typing import Any
+lazy from multiprocessing import parent_process, util
 
 import pyarrow as pa
 
@@ -67,8 +66,6 @@ def close_at_exit() -> None:
     atexit.register(_write_at_exit, flush_all)
     # multiprocessing children do not run atexit handlers.
     if "multiprocessing" in sys.modules:
-        from multiprocessing import parent_process, util
-
         if parent_process() is not None:
             util.Finalize(None, _write_at_exit, [close_all], exitpriority=0)
     _has_exit_handlers = True

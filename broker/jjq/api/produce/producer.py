@@ -7,8 +7,6 @@ with store.producer(linger_ms=5) as producer:
 ```
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math
@@ -19,6 +17,7 @@ from collections.abc import Callable, Iterator
 from datetime import timedelta
 from types import TracebackType
 from typing import Any, Protocol
+lazy import asyncio
 
 from jjq.access import append, outcomes
 from jjq.access.topic_state import Headers, Timestamp
@@ -461,8 +460,6 @@ class Producer:
 
     async def aflush(self, timeout: Timeout = None) -> None:
         """The awaitable form of `flush`."""
-        import asyncio  # slow to import
-
         seconds = check_timeout(timeout)
         with self._flushing() as earlier_batches:
             async with asyncio.timeout(seconds):

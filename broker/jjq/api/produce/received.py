@@ -1,7 +1,5 @@
 """Checks and appends records that a broker's client has already encoded and routed to a partition."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 

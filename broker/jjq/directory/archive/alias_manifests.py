@@ -5,8 +5,6 @@ only added, because a restore needs a dropped segment until its replacement is a
 the topic's start offset hides the entry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

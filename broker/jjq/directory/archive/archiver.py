@@ -8,8 +8,6 @@ for the bucket. Each step is taken for a batch of files at once, and the process
 - Eviction: read the object back and check it, save the key locally, remove the file, mark the row.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 import uuid

@@ -3,8 +3,6 @@
 A correction links the files that it reuses, and a redaction links the files that it writes. Neither waits for an upload.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Decides which files to upload and which local copies to evict. Times are in microseconds."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from jjq.catalog.uploads import LocalObject

@@ -4,8 +4,6 @@ Both are recorded in the archived topic files. Positions are not, because they c
 because a restore from an older copy would bring back revoked ones.
 """
 
-from __future__ import annotations
-
 import json
 import uuid
 from collections.abc import Collection, Mapping

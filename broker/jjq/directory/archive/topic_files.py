@@ -4,8 +4,6 @@ A swap reaches these files only after the records that it made visible have been
 the topics that were there before.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Collection
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Captures one moment of a running store: a copy of its catalog, and the list of files that belong to that copy."""
 
-from __future__ import annotations
-
 import contextlib
 import sqlite3
 import uuid

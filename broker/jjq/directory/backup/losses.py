@@ -1,7 +1,5 @@
 """Finds records of the previous backup that the store has lost, rather than deleted or expired."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator
 from pathlib import Path

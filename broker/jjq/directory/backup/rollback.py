@@ -1,7 +1,5 @@
 """Records in a restored store which period of its history is lost."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from jjq.access.rollbacks import Rollback, with_rollback

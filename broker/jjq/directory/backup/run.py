@@ -1,7 +1,5 @@
 """One backup: capture the store, copy the files that the target lacks, and commit."""
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Replacing its catalog is the commit point. Until then the old catalog lists the 
 the new catalog lists the old ones.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import hashlib

@@ -1,7 +1,5 @@
 """One process's view of a partition's active file. Written bytes become visible only with their index entry."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Callable, Mapping, Sequence

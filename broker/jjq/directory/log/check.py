@@ -4,8 +4,6 @@ Checks raise DamagedSegment at the first fault, or FileNotFoundError. Files are 
 memory use.
 """
 
-from __future__ import annotations
-
 import contextlib
 import struct
 from pathlib import Path

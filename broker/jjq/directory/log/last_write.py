@@ -6,8 +6,6 @@ later. If the record names the message, the entry once existed, so the index was
 The record names one message exactly, so a stale, torn or missing one proves nothing, and it needs no lock or sync.
 """
 
-from __future__ import annotations
-
 import contextlib
 import struct
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The catalog transactions that move the end of a partition. Callers hold its lock."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections.abc import Callable, Iterator, Mapping, Sequence

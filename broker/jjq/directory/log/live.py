@@ -1,7 +1,5 @@
 """Open readers of active files, so that consumers at the end of a log can skip the catalog."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import threading

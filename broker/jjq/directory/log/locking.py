@@ -1,7 +1,5 @@
 """Locking many partitions at once with a bounded number of open files."""
 
-from __future__ import annotations
-
 import contextlib
 
 from jjq.directory.log.rolling import Partition

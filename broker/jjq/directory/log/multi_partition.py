@@ -1,7 +1,5 @@
 """Appends, syncs and rolls for several partitions, which share their rounds of syncs."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import threading

@@ -1,7 +1,5 @@
 """The interface through which a writer passes its appends to live consumers."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 

@@ -4,8 +4,6 @@
 lock order is the partition's mutex, its `lock` file, and then the catalog's lock.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Callable

@@ -7,8 +7,6 @@ index, so the outcome is known even if the lock holder dies.
 See docs/decisions/0027 for the reasons and docs/internals/file-format.md for the layout.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import struct

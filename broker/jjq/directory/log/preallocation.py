@@ -3,8 +3,6 @@
 See docs/decisions/0024.
 """
 
-from __future__ import annotations
-
 _MAX_BYTES = 128 << 10
 _MAX_PUSHES = 64
 MIN_PREALLOCATED_PUSHES = 8  # preallocating for fewer pushes does not pay

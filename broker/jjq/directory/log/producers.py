@@ -6,8 +6,6 @@ catalog's rows followed by the active file. Only the producers of that file are 
 those that have gone. All methods need the partition's locks.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Recovery of an active file after a reboot, when its index may lag behind and its data may have holes."""
 
-from __future__ import annotations
-
 import contextlib
 import uuid
 from collections.abc import Iterator, Sequence

@@ -4,8 +4,6 @@ Methods ending in `_locked` or `_steps` require both the mutex and the file lock
 Appending is in `partition.py`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import functools

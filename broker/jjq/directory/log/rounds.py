@@ -4,8 +4,6 @@ The work on one partition is a generator of steps. It yields what must be durabl
 is raised at that `yield`. Generators hold no locks, because an interrupt can leave one unfinished.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, TypeVar

@@ -1,7 +1,5 @@
 """Finding the intact messages and batches in a damaged file."""
 
-from __future__ import annotations
-
 import contextlib
 import mmap
 from collections.abc import Iterator, Sequence

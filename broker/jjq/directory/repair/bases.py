@@ -1,7 +1,5 @@
 """Finds the base of a partition for a rebuilt catalog, and the intact rows of a damaged one."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 

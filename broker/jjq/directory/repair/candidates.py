@@ -3,8 +3,6 @@
 A candidate claims offsets `[base, end)`. A compaction output overlaps its inputs, and is preferred if it is intact.
 """
 
-from __future__ import annotations
-
 import bisect
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Decides whether repair can rely on a catalog or must rebuild it."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

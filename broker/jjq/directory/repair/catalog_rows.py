@@ -1,7 +1,5 @@
 """Catalog writes used by repair. They require exclusive access to the store."""
 
-from __future__ import annotations
-
 import dataclasses
 import uuid
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Restores subscribers, channels, groups and pipes from an older catalog, whose topics may have been corrected."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Makes a damaged store directory openable again, and moves damaged and unknown files to quarantine."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Settles the names of recovered topics, whose files may have been written on either side of a transaction."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Restores the rows of large objects and their references, which a rebuilt or outdated catalog lacks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

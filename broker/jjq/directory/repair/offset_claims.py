@@ -1,7 +1,5 @@
 """Detects commit manifests that overlap the files which a rebuild has already accepted."""
 
-from __future__ import annotations
-
 import bisect
 from collections.abc import Sequence
 

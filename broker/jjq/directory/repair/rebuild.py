@@ -4,8 +4,6 @@ Each file yields a candidate for a range of offsets, and a partition is the chai
 Candidates overlap after a compaction, or when a process died between a commit's manifest and its transaction.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace

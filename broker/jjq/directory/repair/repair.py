@@ -3,8 +3,6 @@
 No data is deleted: damaged and unknown files are quarantined. A repair can be killed at any point and run again.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Sequence
 from dataclasses import replace

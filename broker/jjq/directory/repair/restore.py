@@ -3,8 +3,6 @@
 It writes the topic files and sidecars that an evicted store would have, and lets repair build the catalog from them.
 """
 
-from __future__ import annotations
-
 import bisect
 import json
 from collections.abc import Iterator, Sequence

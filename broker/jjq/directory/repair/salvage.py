@@ -3,8 +3,6 @@
 The returned segments cover all offsets of the damaged one, with placeholders for the ranges that are lost.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Sequence
 from dataclasses import replace

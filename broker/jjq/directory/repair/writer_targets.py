@@ -1,7 +1,5 @@
 """Flags the writers whose targets may have been restored, because a rebuild can lose the versions that show it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Looks up the keys of some records in the table as it was just before them."""
 
-from __future__ import annotations
-
 import bisect
 import functools
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Builds the images of each key's row before and after each change in consecutive records."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pyarrow as pa

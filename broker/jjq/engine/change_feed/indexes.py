@@ -3,8 +3,6 @@
 Unlike lookups, feeds need a tail as of a past offset, so a partition can have an index for each of several readers.
 """
 
-from __future__ import annotations
-
 import threading
 import weakref
 from collections.abc import Iterator, Sequence

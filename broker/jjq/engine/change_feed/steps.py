@@ -4,8 +4,6 @@ Each step looks up the earlier records of its keys. If that scans far more rows 
 for the partition's next steps together.
 """
 
-from __future__ import annotations
-
 import copy
 import itertools
 import math

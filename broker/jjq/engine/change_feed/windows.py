@@ -5,8 +5,6 @@
 3. One more read takes the records at those offsets, and groups them by step on disk.
 """
 
-from __future__ import annotations
-
 import bisect
 import itertools
 from collections.abc import Iterator, Sequence

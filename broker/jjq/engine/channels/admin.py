@@ -1,7 +1,5 @@
 """Creates, finds and alters channels. `settings` holds the arguments of `Store.channel` that the caller gave."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Channel consumers in the engine. Deliveries are leases of offset ranges; see `jjq.catalog.channels`."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os
@@ -11,6 +9,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, wait
 from dataclasses import replace
 from typing import Any
+lazy import asyncio
 
 from jjq.api.consume.channel import MAX_IN_FLIGHT, Channel, Delivery
 from jjq.api.consume.dead_letters import check_dead_letter_offsets
@@ -167,8 +166,6 @@ class EngineChannel(Channel):
         self, max_records: int, seconds: float | None, max_bytes: int, collect_s: float | None
     ) -> list[Delivery] | None:
         """Waits for one dispatch and returns its deliveries, or None if they were not collected in time."""
-        import asyncio  # imported lazily to keep `import jjq` fast
-
         loop = asyncio.get_running_loop()
         wakeup = asyncio.Event()
 

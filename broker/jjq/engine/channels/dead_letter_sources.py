@@ -1,7 +1,5 @@
 """Finds the records from which a channel's dead letters came, also after corrections of their topic."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ The catalog records for which channel a topic was created. Dead letters may alwa
 They may change another topic's schema unless a caller without that right chose it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import re

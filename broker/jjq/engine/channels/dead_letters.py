@@ -3,8 +3,6 @@
 One transaction adds the record to that topic and removes it from the channel, so it arrives exactly once.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Iterator, Sequence

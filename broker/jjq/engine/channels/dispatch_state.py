@@ -4,8 +4,6 @@ A dispatch reads the log once, leases records in one transaction, and gives them
 `ChannelOwner` runs the dispatches.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Hashable, Sequence
 from typing import NamedTuple, Protocol

@@ -1,7 +1,5 @@
 """The thread that waits for all of a process's channels, and runs their dispatches in one transaction."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

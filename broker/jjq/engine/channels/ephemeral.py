@@ -1,7 +1,5 @@
 """Channels named `...#ephemeral`, which are deleted when their last consumer leaves."""
 
-from __future__ import annotations
-
 import contextlib
 
 from jjq.engine.write import ephemeral

@@ -1,7 +1,5 @@
 """The store's side of a dispatch: what to lease for the waiting receives, and which records they then get."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Offers of records that the tail cache has in memory."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from jjq.api.topic import Topic

@@ -1,7 +1,5 @@
 """Read-ahead and reads by offset, for channel consumers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from hashlib import blake2b
 

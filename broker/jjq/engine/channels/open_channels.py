@@ -1,7 +1,5 @@
 """What a process's channels share: their transactions, their dispatcher, and one periodic check of the catalog."""
 
-from __future__ import annotations
-
 import copy
 import math
 import os

@@ -5,8 +5,6 @@ thread of their own if they may block. The main thread dispatches only to itself
 exception at any point in it.
 """
 
-from __future__ import annotations
-
 import copy
 import errno
 import functools

@@ -1,7 +1,5 @@
 """Reads records for a channel: new ones to offer for leasing, and those that have been leased."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator, Mapping, Sequence
 

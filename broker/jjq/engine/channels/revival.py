@@ -8,8 +8,6 @@ A correction or repair of the dead-letter topic can give an offset to another de
 each one.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 from collections import Counter

@@ -1,7 +1,5 @@
 """Computes the start positions and lag of cursors."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import replace

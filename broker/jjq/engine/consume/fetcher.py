@@ -5,8 +5,6 @@ records.
 A call with a `Wait` first asks the tail cache, and reads only the partitions that it cannot answer for.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import operator

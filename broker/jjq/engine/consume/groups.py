@@ -1,7 +1,5 @@
 """Describes, resets and deletes Kafka's consumer groups. A broker's coordinator does everything else with them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Decodes the tail cache's batches for consumers that take `Record` objects."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Hashable, Sequence
 from itertools import repeat

@@ -4,8 +4,6 @@ The batches after the consumer's positions are its output buffer. Taking them re
 reply may be lost. Anything unusual ends live delivery, and the consumer continues with an ordinary read.
 """
 
-from __future__ import annotations
-
 from jjq.api.consume.subscriber import Credit
 from jjq.api.topic import Topic
 from jjq.engine.consume.live import LiveRecords, live_records

@@ -1,7 +1,5 @@
 """Subscriptions in the engine: one fetcher for each matching topic, and a registration that publishers can see."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

@@ -1,7 +1,5 @@
 """Subscribers in the engine: cursors in the catalog, read through fetchers."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging
@@ -9,6 +7,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
+lazy import asyncio
 
 from jjq.api.consume.subscriber import Credit, Subscriber
 from jjq.api.topic import Topic
@@ -169,8 +168,6 @@ class EngineSubscriber(Subscriber):
         take = functools.partial(with_lock, self._mutex, lambda: self._take_ready(max_records, max_bytes))
         if iterating and time.monotonic() < self._recheck_at and (records := await take()):
             return records
-        import asyncio
-
         read_ahead = functools.partial(self._read_ahead, max_records)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):

@@ -1,7 +1,5 @@
 """Creates, finds and deletes subscribers."""
 
-from __future__ import annotations
-
 import uuid
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Arrow batches from the end of a log with little delay, for a connector that handles losses and bases by itself."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Mapping, Sequence
 

@@ -4,8 +4,6 @@
 from the saved ones, so that a pop has nothing to clear.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 

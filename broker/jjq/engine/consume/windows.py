@@ -1,7 +1,5 @@
 """Reads one partition ahead of a fetcher's position, and decodes the records."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field

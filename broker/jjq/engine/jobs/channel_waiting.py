@@ -5,8 +5,6 @@ their key. Those of other records are only in their headers, which are read if t
 The number of round trips does not depend on the channels.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field

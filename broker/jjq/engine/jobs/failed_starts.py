@@ -1,7 +1,5 @@
 """Lists the queries that have failed before their first commit, and so have no writer."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from jjq.catalog.job_list import FailedStart, QueryFailure, QueryProgress

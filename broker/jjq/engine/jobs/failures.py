@@ -4,8 +4,6 @@ The store notices its own refusals. The adapter's source reports any other error
 counts until that start, or until the query finishes a micro-batch.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

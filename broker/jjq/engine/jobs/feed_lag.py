@@ -1,7 +1,5 @@
 """Measures the lag of a query that reads a change feed, and is still in a topic that has been replaced."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from jjq.engine.jobs.sources import JobSource

@@ -1,7 +1,5 @@
 """Lists, records and retires the jobs of an embedded store."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from jjq.api.jobs import ExportRun, JobStats, QuerySource, topics_of

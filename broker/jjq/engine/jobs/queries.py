@@ -1,7 +1,5 @@
 """Finds how far each Spark query has read. A foreachBatch function need not write in every micro-batch."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 

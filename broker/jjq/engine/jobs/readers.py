@@ -1,7 +1,5 @@
 """Computes `stats()["readers"]`: one status for queries, exports, pipes, subscribers, channels and Kafka groups."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any

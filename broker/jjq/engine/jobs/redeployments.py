@@ -3,8 +3,6 @@
 Two queries are the same job if they have the same name and `continues_work` is true. That rule also places failed starts.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from jjq.engine.jobs.queries import QueryWriter

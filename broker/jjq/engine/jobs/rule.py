@@ -1,7 +1,5 @@
 """The rule that decides whether anything that reads a topic is behind."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 BEHIND_S = 600

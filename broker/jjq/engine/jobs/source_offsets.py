@@ -1,7 +1,5 @@
 """Limits on the source offsets that a query reports, so that one client cannot break the status of all jobs."""
 
-from __future__ import annotations
-
 from jjq.api.jobs import kafka_topics_in
 from jjq.base.checks import MAX_INT, check_list
 from jjq.config import MAX_PARTITIONS

@@ -1,7 +1,5 @@
 """Works out which topics and partitions a Spark query would read next, from the offsets of its sources."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, field, replace
 from typing import Literal, NamedTuple

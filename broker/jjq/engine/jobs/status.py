@@ -1,7 +1,5 @@
 """Computes the entry of a query or export in `stats()["jobs"]`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 from itertools import islice

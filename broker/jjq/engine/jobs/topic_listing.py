@@ -1,7 +1,5 @@
 """Finds the current topic for an ID that a job has recorded, and the job's lag in it."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Collection, Mapping
 from typing import NamedTuple

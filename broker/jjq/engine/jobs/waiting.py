@@ -6,8 +6,6 @@ segment's highest. A constant delay of event times cancels out. A timestamp from
 history, and adds nothing.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Waits for maintenance, on behalf of other operations that rewrite segments."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Iterator

@@ -8,8 +8,6 @@ Segments that a replaced topic shares are left alone, until more than 64 small n
 not know which are shared, so it may return a partition that needs nothing.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace

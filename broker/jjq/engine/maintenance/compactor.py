@@ -4,8 +4,6 @@ One thread rewrites and swaps. Around it, inputs in object storage are fetched a
 together, both across partitions. In a shared store, it claims a few partitions at a time, and leaves the rest to other processes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence

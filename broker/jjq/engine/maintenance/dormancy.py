@@ -4,8 +4,6 @@ A `history` can keep hundreds of replaced topics. Each is sealed and archived on
 see `catalog/dormant.py`. It is woken for an eviction, and when the conditions under which it fell dormant change.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Container, Sequence
 

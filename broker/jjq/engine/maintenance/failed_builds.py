@@ -1,7 +1,5 @@
 """Spaces out the background attempts to build a table's snapshots while they fail, since each may read the whole table."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Hashable, Sequence
 from typing import NamedTuple

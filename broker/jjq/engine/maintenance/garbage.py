@@ -4,8 +4,6 @@ A file whose records have expired or were deleted stays for `GRACE_US`, so that 
 that was only rewritten stays for `REWRITTEN_GRACE_US`, because its readers plan again and get the same rows.
 """
 
-from __future__ import annotations
-
 from jjq.config import GRACE_US, REWRITTEN_GRACE_US
 from jjq.errors import StoreError
 from jjq.storage.context import Context

@@ -1,7 +1,5 @@
 """Applies the setting `history`: old segments are replaced by a base, the snapshot of the table at their end."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial

@@ -5,8 +5,6 @@ that row instead of raising KeyMoved. A cache of such a topic therefore keeps al
 key has such a row.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pyarrow as pa

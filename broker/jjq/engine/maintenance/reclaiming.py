@@ -1,7 +1,5 @@
 """Frees disk space for a writer that would otherwise be refused. It never drops a record that retention would keep."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

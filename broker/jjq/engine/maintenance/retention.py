@@ -1,7 +1,5 @@
 """Drops the segments that a topic's retention settings no longer keep."""
 
-from __future__ import annotations
-
 import functools
 import logging
 from collections import Counter

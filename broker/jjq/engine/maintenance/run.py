@@ -5,8 +5,6 @@ No partition lock is held while segments are rewritten. Each step leaves the sto
 between any two of them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

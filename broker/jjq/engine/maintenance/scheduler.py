@@ -1,7 +1,5 @@
 """Runs a store's maintenance periodically in background threads."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

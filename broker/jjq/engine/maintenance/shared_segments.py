@@ -5,8 +5,6 @@ checksums in both topics. A correction takes its files from its predecessor, so 
 earlier ones share. The copy that a revert has made also has the files of its original.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from jjq.engine.maintenance.compaction import SegmentRun

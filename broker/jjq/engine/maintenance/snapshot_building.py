@@ -1,7 +1,5 @@
 """Merges the planned parts of a table, and writes each to a snapshot file that the caller then commits."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict
 from functools import partial

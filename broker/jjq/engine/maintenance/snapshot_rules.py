@@ -5,8 +5,6 @@ like the batches of a full snapshot: sealed, small, on local disk, and with most
 leaves no longer a tail than a full snapshot would, so a large table's active segment is sealed early for it.
 """
 
-from __future__ import annotations
-
 import bisect
 from collections.abc import Iterable, Iterator, Sequence
 

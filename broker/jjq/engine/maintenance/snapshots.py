@@ -1,7 +1,5 @@
 """Finds the snapshots of tables that are due, commits new ones, and drops those that are no longer needed."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Splits a closed segment in two, so that a base can end between two of its records."""
 
-from __future__ import annotations
-
 import contextlib
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Copies the min/max statistics of sealed files into the catalog, so that planning need not open the files."""
 
-from __future__ import annotations
-
 import functools
 import threading
 import time

@@ -1,7 +1,5 @@
 """Maintains the catalog rows that a read as of a past time depends on."""
 
-from __future__ import annotations
-
 import functools
 import json
 

@@ -4,8 +4,6 @@ A consumer may be given a value just before the base moves past its delete. The 
 move, and not from the append. One catalog entry has the times. If it is lost, they start again.
 """
 
-from __future__ import annotations
-
 import bisect
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -4,8 +4,6 @@ Such a row is in a replaced topic, which is deleted, or in the log of a keyed or
 it as under a `history`. Each step leaves the store consistent, and a repeated call finishes an interrupted one.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Collection, Iterator
 from dataclasses import replace

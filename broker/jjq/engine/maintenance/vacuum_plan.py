@@ -1,7 +1,5 @@
 """Decides what a vacuum removes, and refuses it if a consumer needs that. It changes no record."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Creates, lists, changes, pauses and deletes pipes."""
 
-from __future__ import annotations
-
 import json
 import logging
 import re
@@ -29,6 +27,11 @@ from jjq.model import LogPosition, TopicOffsets, TopicRow, check_name
 from jjq.pipe_settings import Decoding, PipeInfo, PipeSettings
 from jjq.start import Edge, parse_for
 from jjq.storage.context import Context
+lazy from jjq.engine.pipes import rebuild
+lazy from jjq.engine.pipes import target as targets
+lazy from jjq.engine.pipes.runner import PipeRunner
+lazy from jjq.engine.pipes.stored_rows import has_source_columns, source_end_offsets
+lazy from jjq.engine.pipes.target import check_settings, declared_columns, find_source, inherit_settings
 
 log = logging.getLogger("jjq.pipes")
 
@@ -67,8 +70,6 @@ class EnginePipes:
         check_dead_letter: Callable[[str, bool], None],
     ) -> PipeInfo:
         """Validates and stores a new pipe, and prepares an existing target. `create` describes the arguments."""
-        from jjq.engine.pipes.target import check_settings, declared_columns, find_source, inherit_settings
-
         settings = with_compiled_proto(settings, declared_columns(settings))
         context = self._context
         pipes = self._catalog.all()
@@ -125,8 +126,6 @@ class EnginePipes:
 
         An empty result keeps `positions`, the positions that `start` gives. Raises InvalidArgument if rows would repeat.
         """
-        from jjq.engine.pipes.stored_rows import has_source_columns, source_end_offsets
-
         target = open_topic(self._context, row)
         twin_pipes = [
             pipe for pipe in self._catalog.all() if pipe.source_id == source.id and pipe.settings.target == row.name
@@ -220,8 +219,6 @@ class EnginePipes:
         self, name: str, changes: dict[str, Any], check_dead_letter: Callable[[str, bool], None] = lambda *_: None
     ) -> PipeInfo:
         """Changes a pipe's settings, trying again if another process changes it first. See also `create`."""
-        from jjq.engine.pipes import target as targets
-
         changes = dict(changes)
         clears_warnings = WARNINGS in changes
         if changes.pop(WARNINGS, None) is not None:
@@ -241,8 +238,6 @@ class EnginePipes:
                 return self._describe([self._find(name)])[0]
 
     def rebuild(self, name: str, changes: dict[str, Any], accept_loss: bool) -> None:
-        from jjq.engine.pipes import rebuild
-
         by_name(
             self._topic, lambda _: rebuild.begin(self._context, self._find_without_rebuild(name), changes, accept_loss)
         )
@@ -250,8 +245,6 @@ class EnginePipes:
     def cancel_rebuild(self, name: str) -> None:
         hidden_pipe = self._rebuild_of(self._find(name))
         if hidden_pipe:
-            from jjq.engine.pipes import rebuild
-
             rebuild.cancel(self._context, hidden_pipe)
 
     def _rebuild_of(self, pipe: PipeRow) -> PipeRow | None:
@@ -260,8 +253,6 @@ class EnginePipes:
 
     def _find_without_rebuild(self, name: str) -> PipeRow:
         """Finds a pipe, and discards a rebuild of it that has failed. Raises InvalidArgument if one is in progress."""
-        from jjq.engine.pipes import rebuild
-
         hidden_pipe = self._rebuild_of(self._find(name))
         if hidden_pipe:
             if hidden_pipe.state == "running":
@@ -290,8 +281,6 @@ class EnginePipes:
         return {name: routes[name] for name in own_topics - topics_used_by_channels(self._context)}
 
     def run(self, names: list[str] | None, follow: bool) -> None:
-        from jjq.engine.pipes.runner import PipeRunner
-
         runner = PipeRunner(
             self._context, lambda pipe: names is None or pipe.visible_name in names, waits_for_registry=not follow
         )

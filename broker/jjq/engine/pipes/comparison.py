@@ -1,7 +1,5 @@
 """Compares a rebuilt table with the one that it would replace. Rows are matched by their position in the source."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import json

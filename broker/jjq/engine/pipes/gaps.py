@@ -4,8 +4,6 @@ An update can have a placeholder instead of an unchanged value, which the pipe t
 a gap in the row's changes, the stored value may be out of date.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 from collections.abc import Iterator, Mapping, Sequence

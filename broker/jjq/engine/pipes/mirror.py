@@ -1,7 +1,5 @@
 """The format `debezium`: turns a batch of change events into the rows and deletes that a pipe commits."""
 
-from __future__ import annotations
-
 import itertools
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence

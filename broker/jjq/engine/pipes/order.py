@@ -3,8 +3,6 @@
 A key can be in more than one, and a stream with a watermark drops the rows of a partition that has fallen behind.
 """
 
-from __future__ import annotations
-
 import bisect
 import itertools
 from collections import Counter

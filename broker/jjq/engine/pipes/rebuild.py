@@ -3,8 +3,6 @@
 The hidden pipe is stored like any other, so it holds back retention, and any runner can continue it after a crash.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging

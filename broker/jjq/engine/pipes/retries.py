@@ -1,7 +1,5 @@
 """Retried dead letters arrive late. They must neither repeat a row nor undo the changes that followed them."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Collection, Mapping
 from typing import Any

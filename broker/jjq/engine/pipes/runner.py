@@ -1,7 +1,5 @@
 """Runs pipes. One read waits for the sources of all of them, so an idle pipe costs nothing."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import logging

@@ -5,8 +5,6 @@ out. It is not applied if its key has changed after those. If that change came a
 left out. Otherwise either row may be the newer, so it is rejected.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """A pipe's source: its offsets, and where its records begin."""
 
-from __future__ import annotations
-
 from collections import ChainMap
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The `SOURCE_COLUMNS`, which identify the record from which a pipe decoded a row."""
 
-from __future__ import annotations
-
 import pyarrow as pa
 
 from jjq.columns import compute as pc

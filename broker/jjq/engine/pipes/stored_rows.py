@@ -1,7 +1,5 @@
 """Questions about the rows that a pipe's target already has, and the changes of type that depend on them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any

@@ -3,8 +3,6 @@
 They never quote a row's values, because no redaction reaches the catalog.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any
 

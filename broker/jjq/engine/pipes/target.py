@@ -1,7 +1,5 @@
 """A pipe's target and dead-letter topic: their checks and creation, and a batch's rows and dead letters."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Collection, Mapping
 from dataclasses import asdict, replace

@@ -1,7 +1,5 @@
 """Decodes a batch of one pipe, and commits its rows, dead letters, new columns and positions together."""
 
-from __future__ import annotations
-
 import functools
 import logging
 from collections.abc import Callable, Collection, Mapping

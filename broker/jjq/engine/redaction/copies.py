@@ -1,7 +1,5 @@
 """Finds the other topics and the exports that may have the values of a redacted record."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from jjq.catalog.job_list import JobListCatalog

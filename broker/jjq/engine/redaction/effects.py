@@ -1,7 +1,5 @@
 """Finds the rows that a redaction leaves outdated, because it erases the records that replaced or deleted them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -5,8 +5,6 @@ are both converted to one spelling, which escapes only what JSON requires. An es
 from the quotes around a string.
 """
 
-from __future__ import annotations
-
 import functools
 import json
 import re

@@ -1,7 +1,5 @@
 """Selects the dead letters that came from one table, by their `jjq-dead-*` headers. This module does no I/O."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Collection
 

@@ -1,7 +1,5 @@
 """Finds the dead letters that a table's channels have written, and plans their redaction."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The headers that jjq needs to defer a record or revive a dead letter. They outlive the erasure of the others."""
 
-from __future__ import annotations
-
 import re
 
 import pyarrow as pa

@@ -1,7 +1,5 @@
 """Puts the redacted copy of a file in place of the original, in all topics that share it and in one transaction."""
 
-from __future__ import annotations
-
 import contextlib
 import uuid
 from collections.abc import Collection, Sequence

@@ -1,7 +1,5 @@
 """Runs the redaction of a topic and its copies, and starts it again if one of them is replaced before it ends."""
 
-from __future__ import annotations
-
 import functools
 import time
 from collections.abc import Callable, Iterator, Sequence

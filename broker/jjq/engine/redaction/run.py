@@ -3,8 +3,6 @@
 A sealed file that a table's topics share is searched and rewritten by the first of them, on behalf of all.
 """
 
-from __future__ import annotations
-
 import bisect
 import contextlib
 import functools

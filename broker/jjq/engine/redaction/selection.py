@@ -1,7 +1,5 @@
 """The records and columns that a redaction erases. This module does no I/O."""
 
-from __future__ import annotations
-
 import copy
 import functools
 from collections.abc import Collection, Hashable, Iterable, Iterator, Sequence

@@ -3,8 +3,6 @@
 A file has other offsets in each topic, so positions within it are row numbers. This module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple

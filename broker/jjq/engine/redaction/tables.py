@@ -1,7 +1,5 @@
 """Redacts a topic together with the topics that it has replaced, so that no earlier version keeps the values."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 
 from jjq.api.backend import RedactionStep

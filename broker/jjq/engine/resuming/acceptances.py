@@ -1,7 +1,5 @@
 """An operator's consent that a writer's next commit may leave a gap or repeat rows."""
 
-from __future__ import annotations
-
 import json
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Checks that a query's sources still have the records that a rewind would make it read again."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from jjq.access.offset_translation import translate

@@ -1,7 +1,5 @@
 """Finds the source offsets that a writer had at a version of its target, and keeps the commits that this needs."""
 
-from __future__ import annotations
-
 import bisect
 import contextlib
 import itertools

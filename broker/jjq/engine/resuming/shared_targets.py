@@ -1,7 +1,5 @@
 """Completes the advice to empty a target, if other queries have also written to it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from jjq.catalog.writers import all_last_batches

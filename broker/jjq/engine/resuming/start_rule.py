@@ -4,8 +4,6 @@ With resumeWriter, the target gets each row once, or the query is refused before
 from its checkpoint, its writer or its starting options. `check_start` judges it at the commit, where the target is known.
 """
 
-from __future__ import annotations
-
 import shlex
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ redeployment. A writer of another target gets them only after the owner has been
 The sink of a copied checkpoint never does. The writers of one foreachBatch function own its subscribers together.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 

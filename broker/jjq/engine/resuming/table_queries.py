@@ -1,7 +1,5 @@
 """Lists the streaming queries that fill a table, from their writers' last commits."""
 
-from __future__ import annotations
-
 import json
 from itertools import takewhile
 

@@ -1,7 +1,5 @@
 """What has happened to a writer's target since its last commit."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
 

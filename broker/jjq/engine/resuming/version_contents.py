@@ -1,7 +1,5 @@
 """Compares the rows of a table's versions, one batch at a time."""
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence

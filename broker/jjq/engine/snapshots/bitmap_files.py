@@ -1,7 +1,5 @@
 """Reads the rows of a bitmap snapshot from the log's sealed segments."""
 
-from __future__ import annotations
-
 import bisect
 import itertools
 import time

@@ -1,7 +1,5 @@
 """Removes a store's data from the disk cache when the catalog drops it, when it is idle, or when the store closes."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

@@ -1,7 +1,5 @@
 """The interface of an open snapshot, and the reader of full ones. Rows have the columns that the topic has now."""
 
-from __future__ import annotations
-
 import bisect
 import contextlib
 import itertools

@@ -4,8 +4,6 @@ A base can be read as of any time after its `max_ts`. That leaves out these rows
 such reads. The base has no earlier value of their keys, so a read must report any such row that its tail does not replace.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 import pyarrow as pa

@@ -1,7 +1,5 @@
 """Chooses the snapshot and plans the tail for each part of a table."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Collection, Sequence

@@ -1,7 +1,5 @@
 """Adds up the work of a lookup in snapshots and tails, which a copy of the table would have saved."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterable
 

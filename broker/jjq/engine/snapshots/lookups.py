@@ -4,8 +4,6 @@ A process builds the index of a tail at its first lookup there, and extends it w
 Once lookups are frequent, `copies/` answers them instead.
 """
 
-from __future__ import annotations
-
 import bisect
 import itertools
 import weakref

@@ -1,7 +1,5 @@
 """Reads parts of a table. A read that loses its snapshot plans again from its last row, and gets the same rows."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 from collections.abc import Callable, Iterator, Sequence

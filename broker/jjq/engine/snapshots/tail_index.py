@@ -4,8 +4,6 @@ An index is a few runs of Arrow arrays, each sorted by key. New records add a ru
 An entry takes its key, its `sequence_by` value and 16 bytes.
 """
 
-from __future__ import annotations
-
 import bisect
 import threading
 from collections.abc import Iterator, Sequence

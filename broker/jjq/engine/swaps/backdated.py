@@ -1,7 +1,5 @@
 """Records the offsets of a topic's backdated rows, which `scans/backdated.py` describes and reads."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 

@@ -3,8 +3,6 @@
 The draft gets the corrected copy, then the records that were appended meanwhile, and last the correction's new rows.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """Gives the draft of a correction or replacement its start offsets, so that no offset goes back."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Stores the bitmaps of a correction with its draft, and checks them at the swap."""
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 from collections.abc import Sequence

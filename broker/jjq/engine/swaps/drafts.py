@@ -1,7 +1,5 @@
 """Fills a draft within the engine, with the records that a client need not or cannot copy itself."""
 
-from __future__ import annotations
-
 import bisect
 import contextlib
 import functools

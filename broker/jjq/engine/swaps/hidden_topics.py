@@ -8,8 +8,6 @@ for as long as a load needs it. Swaps and maintenance pass over it, so frequent 
 deleted, a longer `history` reinstates it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import uuid

@@ -1,7 +1,5 @@
 """Keeps a swap from shortening the time for which a table keeps its replaced topics."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from jjq.base.delta_properties import CHANGE_FEED_PROPERTY, FILES_PROPERTY

@@ -1,7 +1,5 @@
 """Gives a reverted topic's past to its copy, so that times, versions and read points keep their meaning."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Keeps a correction or revert from making records expire sooner."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 

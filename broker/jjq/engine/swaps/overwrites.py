@@ -1,7 +1,5 @@
 """The offsets that a topic's recent overwrites have appended; see `plans/overlaps.py`."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Drops the positions of deleted pipes that a revert of a correction outdates."""
 
-from __future__ import annotations
-
 from jjq.catalog.rows import Statements
 from jjq.model import TopicRow
 

@@ -4,8 +4,6 @@ A draft starts at the end that its topic had then. A pipe's table grows during i
 and the drafts of releases up to 0.17.0 could start at 0.
 """
 
-from __future__ import annotations
-
 import contextlib
 
 from jjq.engine import topics

@@ -1,7 +1,5 @@
 """Updates the catalog rows of the topics that change their names, inside the transaction of a swap or rename."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Finds a table's replaced topics by ID, time or original, with a fixed number of queries however many are retained."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Collection

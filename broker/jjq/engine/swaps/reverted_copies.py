@@ -1,7 +1,5 @@
 """A revert copies the replaced topic. The copy takes over what refers to that *reverted topic*."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

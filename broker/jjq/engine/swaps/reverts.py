@@ -1,7 +1,5 @@
 """Undoes a topic's last replacement or load, by swapping in a copy of the earlier topic that follows the present end."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 

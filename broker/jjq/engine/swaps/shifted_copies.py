@@ -4,8 +4,6 @@ The draft gets the topic's settings, schema versions, bases, segments and gaps. 
 store reuses them. Bases and unsealed segments do, so those are written again. Maintenance builds the cache snapshots.
 """
 
-from __future__ import annotations
-
 import contextlib
 import uuid
 from collections.abc import Iterator, Mapping, Sequence

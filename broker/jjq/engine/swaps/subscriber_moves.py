@@ -1,7 +1,5 @@
 """Subscribers that switch to their topic's replacement, as those of change feeds and of skipChangeCommits do."""
 
-from __future__ import annotations
-
 import dataclasses
 import uuid
 from collections.abc import Sequence

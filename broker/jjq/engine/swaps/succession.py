@@ -1,7 +1,5 @@
 """Makes a topic that takes a name look new to Kafka's clients, even if they have used it before."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from jjq.catalog.rows import Statements

@@ -4,8 +4,6 @@ A *draft* is a hidden topic that is being filled. A *replaced* topic is hidden t
 Both keep their state beside their stored settings.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging

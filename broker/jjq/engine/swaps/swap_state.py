@@ -1,7 +1,5 @@
 """The state of a topic that a draft was created from, and the preconditions of the swap that compare it."""
 
-from __future__ import annotations
-
 import json
 import zlib
 from collections.abc import Sequence

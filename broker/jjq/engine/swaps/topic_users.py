@@ -1,7 +1,5 @@
 """Finds the consumers and pipes that keep a topic from being replaced or renamed."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from jjq.catalog.pipes import PipeRow

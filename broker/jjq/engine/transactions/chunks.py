@@ -4,8 +4,6 @@ The catalog has at most `INLINE_BYTES` of a transaction's chunks. The others are
 replacement of a topic, and which backups and migrations already copy.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

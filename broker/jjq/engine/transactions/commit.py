@@ -1,7 +1,5 @@
 """Appends the records of a transaction whose commit is decided, and applies its offsets in the same commit."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 

@@ -1,7 +1,5 @@
 """The operations on stored transactions. The broker's coordinator decides which requests are valid."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging

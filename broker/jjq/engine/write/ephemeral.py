@@ -3,8 +3,6 @@
 A holder is a live reader. It publishes its position, so that a full topic knows which records are still unread.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Sequence

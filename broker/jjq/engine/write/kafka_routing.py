@@ -1,7 +1,5 @@
 """Stores that Kafka's producers choose the partitions of a topic's keys; see `format/kafka_routing.py`."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from jjq.access.topic_state import TopicState

@@ -6,14 +6,13 @@ offset belongs to a running push, which holds the objects lock, or to a dead one
 exist. A staged object is treated like that of a dead push, because its commit may or may not follow.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import logging
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import IO, Any
+lazy import tempfile
 
 import pyarrow as pa
 
@@ -115,8 +114,6 @@ def locate_orphans(context: Context, name: str) -> None:
 
 def open_object(context: Context, digest: str) -> IO[bytes]:
     """Opens the local copy, or else downloads the object to a temporary file, so that it is verified before use."""
-    import tempfile  # slow to import
-
     try:
         return context.objects.open(digest)
     except InvalidArgument, DamagedSegment:

@@ -8,8 +8,6 @@ A copy of a checkpoint has the original's query ID. If it writes to another tabl
 A query whose writerId has changed repeats its last micro-batch under the former writer, which recognises it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Decides whether a batch with a number that its writer has used can be a repeat. Any other is refused, never skipped."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from jjq.access.stage import CommitRequest

@@ -1,7 +1,5 @@
 """Stages and commits in the engine. A commit assigns offsets and records the writer's batch in one transaction."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

@@ -5,8 +5,6 @@ like those of older versions. Those of any other are under `APP:table:ORIGIN`, w
 The first table claims `APP` before its commit, because several tables may be written at once.
 """
 
-from __future__ import annotations
-
 import json
 
 from jjq.access.stage import CommitRequest

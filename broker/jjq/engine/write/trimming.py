@@ -4,8 +4,6 @@ A partition always starts at its first segment, which repair, restore, time seek
 with records on both sides of the offset is therefore replaced by a copy of the later ones.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """TLS certificate validation and reloading. Flight cannot reload: gRPC reads its certificate once, at startup."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """Authentication, authorization, rate limits and auditing for all protocols."""
 
-from __future__ import annotations
-
 import functools
 import logging
 import re

@@ -4,8 +4,6 @@ The file is JSON, replaced atomically and readable only by its owner. Secrets ar
 enough to prevent guessing.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

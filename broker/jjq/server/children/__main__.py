@@ -1,7 +1,5 @@
 """The program of a child, which runs the duties that its broker assigns."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import json

@@ -5,8 +5,6 @@ The child answers each of those with a `ChildReport` on its standard output. Its
 The end of its input stops it.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple

@@ -8,8 +8,6 @@ Every duty starts in the broker. A load is a moving average of the share of a co
 - A duty that has long been idle returns to the broker. A child without duties ends.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass

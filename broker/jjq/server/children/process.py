@@ -1,7 +1,5 @@
 """The broker's end of one child process."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -4,8 +4,6 @@ The broker gives up a duty only once a child has confirmed it, so work goes on i
 duty back while it restarts a child, because whatever killed that one might kill the broker too.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

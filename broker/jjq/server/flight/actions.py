@@ -1,7 +1,5 @@
 """The Flight action registry, request context, and actions on topics and the store."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import inspect

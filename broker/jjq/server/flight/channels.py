@@ -1,7 +1,5 @@
 """Flight actions on channels. Each client handle has a delivery tracker in its session."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Flight actions that list a cluster's brokers and direct reads to the owners of segments."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections.abc import Iterator

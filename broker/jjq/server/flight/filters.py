@@ -1,7 +1,5 @@
 """Decodes the filter of a request."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from jjq import wire

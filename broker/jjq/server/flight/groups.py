@@ -1,7 +1,5 @@
 """Flight actions on Kafka's consumer groups and transactions."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Flight actions on the list of jobs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Flight actions that replace and rename topics, declare namespaces and store views."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from jjq import wire

@@ -1,7 +1,5 @@
 """Large objects over Flight, uploaded and downloaded one chunk at a time."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Iterator, Mapping
 from dataclasses import astuple

@@ -1,7 +1,5 @@
 """Flight actions for pipes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from jjq.base.checks import check_bool

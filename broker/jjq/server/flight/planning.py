@@ -1,7 +1,5 @@
 """Flight actions for clients that plan their own reads, such as the Spark driver."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from jjq.api.topic import Topic

@@ -1,7 +1,5 @@
 """The Flight action that redacts a topic in steps, so that its client can show progress and stop."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Appends a message with a few rows for each of any topics. Each topic succeeds or fails alone."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """The Flight server: authenticates requests, dispatches them to actions and streams, and encodes errors."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

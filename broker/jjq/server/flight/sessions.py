@@ -4,8 +4,6 @@ A client names its session and numbers its requests. A retried request gets the 
 A silent session expires, which closes its handles and releases its subscribers and deliveries.
 """
 
-from __future__ import annotations
-
 import copy
 import logging
 import re

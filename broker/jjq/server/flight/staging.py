@@ -1,7 +1,5 @@
 """Flight actions on writers and staged files."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import asdict

@@ -1,7 +1,5 @@
 """Flight streams: DoGet for reading, DoPut for pushing and staging."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import time

@@ -4,8 +4,6 @@ Each client handle maps to an embedded object in the session. Every request carr
 handles survive a broker restart.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Flight actions and tickets for tables, which the broker works out from snapshots and the records after them."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict

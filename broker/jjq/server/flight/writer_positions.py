@@ -1,7 +1,5 @@
 """Flight actions on the positions of streaming writers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

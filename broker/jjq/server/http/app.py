@@ -1,7 +1,5 @@
 """The ASGI application: routes and authorizes a request, calls its handler, and encodes the result or error."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

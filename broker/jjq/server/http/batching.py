@@ -3,8 +3,6 @@
 Each request is authorized before it waits here, and the write does not depend on its token.
 """
 
-from __future__ import annotations
-
 import copy
 import itertools
 from collections.abc import Callable, Sequence

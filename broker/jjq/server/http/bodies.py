@@ -1,7 +1,5 @@
 """JSON request bodies. msgspec validates them and derives their OpenAPI schemas."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Annotated, Any

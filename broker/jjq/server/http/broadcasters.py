@@ -1,7 +1,5 @@
 """Broadcasters, which read and encode a topic's new records and chunks of history once for all its event streams."""
 
-from __future__ import annotations
-
 import asyncio
 import bisect
 import functools

@@ -1,7 +1,5 @@
 """Channel consumers that the broker keeps for HTTP clients between their requests."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

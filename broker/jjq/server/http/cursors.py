@@ -7,8 +7,6 @@ are equal. The ID reveals a recreated topic, and the lineages reveal offsets tha
 A change feed's cursor ends with `~` and the time at which the topic was last emptied, which offsets do not reveal.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple

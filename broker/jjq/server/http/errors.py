@@ -1,7 +1,5 @@
 """Conversion of errors to HTTP statuses and JSON bodies that contain no local paths."""
 
-from __future__ import annotations
-
 import logging
 import uuid
 from http import HTTPStatus

@@ -7,8 +7,6 @@
 IDs are never stored: the position to resume from is decoded from the ID itself.
 """
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ A cursor stays in the topic that it was taken from. Translating it to a successo
 would skip the rows of the corrections in between.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import replace
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """On-demand health checks of the disk or database, the supply of file descriptors and the worker threads."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Long polling without a thread per waiting client."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

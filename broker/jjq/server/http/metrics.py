@@ -1,7 +1,5 @@
 """Prometheus exposition of store statistics and request counters."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 from dataclasses import dataclass

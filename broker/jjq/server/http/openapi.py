@@ -1,7 +1,5 @@
 """The OpenAPI description, generated from the route declarations."""
 
-from __future__ import annotations
-
 import functools
 from importlib.metadata import version
 from typing import Any

@@ -1,7 +1,5 @@
 """The bounded send queue of one event stream."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from typing import Any

@@ -1,7 +1,5 @@
 """Parameters that several routes share."""
 
-from __future__ import annotations
-
 from jjq.server.http.bodies import TOPIC_NAME
 from jjq.server.http.routing import Parameter, header, path, query
 

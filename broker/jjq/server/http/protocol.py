@@ -1,7 +1,5 @@
 """Extends uvicorn's HTTP/1 protocol with limits, JSON errors, declined upgrades and HTTP/1.0 streaming."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """Charges a push for the memory that its body will take as records, so that costly pushes take turns."""
 
-from __future__ import annotations
-
 import pyarrow as pa
 
 from jjq.errors import JjqError

@@ -1,7 +1,5 @@
 """JSON forms of records, positions and start offsets."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any

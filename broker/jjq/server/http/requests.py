@@ -1,7 +1,5 @@
 """The request object that handlers receive: authentication, body reading and JSON responses."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """Shapes of JSON responses, for the OpenAPI description. Responses may contain further fields."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from types import GenericAlias
 from typing import Any, Literal

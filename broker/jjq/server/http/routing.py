@@ -1,7 +1,5 @@
 """Route declarations, which drive dispatch, validation, authorization, OpenAPI and the reference page."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The response that shows where a subscriber's seek or a group's reset would lead."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from jjq.server.http.responses import shape

@@ -1,7 +1,5 @@
 """The HTTP server: uvicorn on one event loop in its own thread."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

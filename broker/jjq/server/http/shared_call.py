@@ -1,7 +1,5 @@
 """Blocking calls for monitoring, which must work while an outage occupies every worker thread."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

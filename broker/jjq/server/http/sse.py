@@ -4,8 +4,6 @@ A client reads history at its own pace until it catches up with the topic's broa
 encoded chunks. Idle streams occupy no thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

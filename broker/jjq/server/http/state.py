@@ -1,7 +1,5 @@
 """State shared by all requests of one HTTP server."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

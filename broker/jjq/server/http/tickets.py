@@ -4,8 +4,6 @@ A ticket is `<expiry>.<HMAC of the expiry and the URL>`. Its key is the token's 
 can verify it without shared state, and it stops working with its token.
 """
 
-from __future__ import annotations
-
 import hmac
 import json
 import re

@@ -1,7 +1,5 @@
 """Accepts TLS connections for the HTTP server and bounds the number of unfinished handshakes."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

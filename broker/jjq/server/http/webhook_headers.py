@@ -4,8 +4,6 @@ A CloudEvent in binary mode has its attributes in `ce-*` headers and `Content-Ty
 name others. No header may carry a credential into the topic, where every reader would see it.
 """
 
-from __future__ import annotations
-
 import base64
 import re
 from collections.abc import Callable, Collection, Sequence

@@ -4,8 +4,6 @@ Only Metadata and assignments identify topics by ID. Some clients send a version
 so a few are older than any in Kafka 4.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from jjq.server.kafka.fields import Field, parse

@@ -1,7 +1,5 @@
 """Kafka's error codes, and the translation of jjq's errors to them."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 
 from jjq import errors

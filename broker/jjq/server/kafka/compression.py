@@ -1,7 +1,5 @@
 """Decompresses record batches, without ever holding much more than a limit."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pyarrow as pa

@@ -4,8 +4,6 @@ A topic keeps the values as they were given in `kafka_settings`, so that tools r
 equivalent are also applied. If that equivalent is later changed in another way, its value is reported instead.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import replace

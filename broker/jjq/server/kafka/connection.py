@@ -1,7 +1,5 @@
 """One Kafka socket: TLS, framing, flow control and timeouts."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -3,8 +3,6 @@
 Neither wakes its connection's task. A request that turns out to need more is passed to that task with what has been done.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import time

@@ -4,8 +4,6 @@ An epoch must grow when a topic is created again, and when a partition starts a 
 seconds: the topic's creation plus the lineage, or the lineage itself if that was taken from the clock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from jjq.api.topic import Topic

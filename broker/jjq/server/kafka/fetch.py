@@ -1,7 +1,5 @@
 """The Fetch request."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import copy

@@ -1,7 +1,5 @@
 """Stored records as the record batches of a Fetch response."""
 
-from __future__ import annotations
-
 import pyarrow as pa
 
 from jjq.api.topic import Topic

@@ -1,7 +1,5 @@
 """The positions of the fields that a live fetch reads and writes without the general codec. `apis.py` defines them."""
 
-from __future__ import annotations
-
 import functools
 import struct
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 A reader does not trust its input: every length must lie inside the frame, and only nullable fields may be null.
 """
 
-from __future__ import annotations
-
 import itertools
 import operator
 import re

@@ -4,8 +4,6 @@ That client takes the epoch from each response's last batch, and forgets it afte
 reconnecting, it would then continue at its old offset in a replaced topic.
 """
 
-from __future__ import annotations
-
 from jjq.server.kafka.codes import Code, KafkaError
 from jjq.server.kafka.epochs import NO_EPOCH, is_jjq_epoch
 from jjq.server.kafka.messages import Reply, Request

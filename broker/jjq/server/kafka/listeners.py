@@ -3,8 +3,6 @@
 Node IDs, leaders and coordinators are the same on both listeners, so their clients can share groups and transactions.
 """
 
-from __future__ import annotations
-
 from jjq.server.kafka.state import Address, Client, Nodes
 
 

@@ -10,8 +10,6 @@ therefore decoded and checked once, and then recognised by its bytes. A delivery
 An idle partition's reply is reused while its tail is unchanged. Errors, losses and limits are left to `fetch.py`.
 """
 
-from __future__ import annotations
-
 import copy
 import struct
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The sizes of partitions, and the deletion of their oldest records."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Decodes requests and encodes responses."""
 
-from __future__ import annotations
-
 import functools
 import struct
 from typing import Any, NamedTuple

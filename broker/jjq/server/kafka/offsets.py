@@ -1,7 +1,5 @@
 """The lookups of offsets by time and by leader epoch."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 from collections.abc import Callable, Collection, Iterable

@@ -5,8 +5,6 @@ listeners, and one callback of the event loop then answers all of their fetches.
 thread, such as checking the store before an empty response.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

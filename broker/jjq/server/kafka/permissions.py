@@ -1,7 +1,5 @@
 """A token's permissions as Kafka's authorised operations, from which consoles decide what to offer."""
 
-from __future__ import annotations
-
 from jjq.server.auth.guard import Caller
 
 _READ, _WRITE, _CREATE, _DELETE, _ALTER, _DESCRIBE = (1 << code for code in range(3, 9))

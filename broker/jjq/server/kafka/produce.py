@@ -3,8 +3,6 @@
 Most of the cost is per batch, so a partition's small batches are also decoded together.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 import secrets

@@ -3,8 +3,6 @@
 The results equal those of the loops in `records.py`, which are faster for small batches and report malformed ones.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple

@@ -3,8 +3,6 @@
 Large batches go through `record_arrays.py`.
 """
 
-from __future__ import annotations
-
 import bisect
 import itertools
 import struct

@@ -1,7 +1,5 @@
 """Logs and counts what the broker refuses. Clients often drop such errors, or cannot be told the reason."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

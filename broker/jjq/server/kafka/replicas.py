@@ -4,8 +4,6 @@ Any broker can serve any partition, and the store decides how many copies exist.
 checked as Kafka would, and only its replication factor is kept, for tools that replace a topic whose factor differs.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Mapping, Sequence
 from typing import Any

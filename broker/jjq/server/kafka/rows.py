@@ -1,7 +1,5 @@
 """The values of a topic with a schema, which are JSON objects. In a keyed topic, a null value is a delete."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

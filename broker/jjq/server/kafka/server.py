@@ -1,7 +1,5 @@
 """The Kafka server."""
 
-from __future__ import annotations
-
 import ssl
 import threading
 from collections.abc import Callable, Coroutine, Mapping

@@ -1,7 +1,5 @@
 """Answers one connection's requests in order, and authenticates its client. It takes and returns frames."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import time

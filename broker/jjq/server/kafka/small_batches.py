@@ -1,7 +1,5 @@
 """Notices when small batches keep the broker busy, and reports that in its log and in the store's statistics."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,7 +1,5 @@
 """The shared state of a Kafka server, and the state of each of its clients."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -1,7 +1,5 @@
 """Slows down a producer that is over its token's rate, without writing a request that it has given up on."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -1,7 +1,5 @@
 """Metadata and the administration of topics."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 from collections.abc import Container, Iterator

@@ -1,7 +1,5 @@
 """Passes wake-ups from any thread to an event loop. Those that arrive together share one callback of the loop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -3,8 +3,6 @@
 Each topic has its own rounds, one at a time, so a locked or slow topic holds up no other (docs/decisions/0106).
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import threading

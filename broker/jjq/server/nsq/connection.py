@@ -1,7 +1,5 @@
 """One NSQ socket: flow control, heartbeats, timeouts and the upgrade to TLS."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

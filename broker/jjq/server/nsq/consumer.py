@@ -1,7 +1,5 @@
 """The channel consumer behind a SUB command."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections import Counter, deque

@@ -1,7 +1,5 @@
 """The IDENTIFY command: a client's options and the broker's reply."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, fields
 from importlib.metadata import version

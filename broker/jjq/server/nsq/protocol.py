@@ -4,8 +4,6 @@ A client sends a four-byte version and then commands: a line of words, followed 
 server sends frames: a size, a type and a payload. All integers are big-endian.
 """
 
-from __future__ import annotations
-
 import re
 import struct
 from collections.abc import Generator, Iterator, Sequence

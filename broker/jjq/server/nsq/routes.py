@@ -1,7 +1,5 @@
 """nsqd's routes for publishing and administration. NSQ's rules for names and empty bodies apply only here."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Awaitable, Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """The NSQ server."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable, Coroutine, Mapping
 from typing import Any

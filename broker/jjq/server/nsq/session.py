@@ -1,7 +1,5 @@
 """Executes one connection's commands against the store. It takes and returns bytes, and uses no socket."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -1,7 +1,5 @@
 """nsqd's status routes, and nsqlookupd's routes for discovering brokers."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Decodes a topic's Avro or Protobuf values for display, with the schemas of a pipe that reads the topic."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json

@@ -1,7 +1,5 @@
 """Validation of untrusted Arrow batches."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pyarrow as pa

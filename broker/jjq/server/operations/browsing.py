@@ -1,7 +1,5 @@
 """Pages of records from several partitions, merged by time in either direction."""
 
-from __future__ import annotations
-
 import heapq
 import itertools
 from collections.abc import Iterator, Mapping, Sequence

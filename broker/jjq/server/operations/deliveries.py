@@ -1,7 +1,5 @@
 """Tracking of the channel deliveries that a remote consumer has in flight."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import secrets

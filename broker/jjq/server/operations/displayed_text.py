@@ -4,8 +4,6 @@ The forms here are those of `record-table.js` and `visible-text.js`. Formatting 
 formatted only if the searched text could occur in a form that the search of stored values does not see.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """What a token may see and change of Kafka's groups and transactions. Tokens name topics, and a group can have several."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -4,8 +4,6 @@ No other module of the server imports the engine or storage, or reads `Store.eng
 servers a new operation, implement it in `Engine` and declare it in `Internals`.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import IO, Any, NamedTuple, Protocol

@@ -1,7 +1,5 @@
 """The rule for what a caller may know of queries, exports, pipes and consumers."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any

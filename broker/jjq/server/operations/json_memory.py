@@ -4,8 +4,6 @@ Each JSON value becomes a Python object, so the number of values matters more th
 by their punctuation. Punctuation within strings counts too, which only makes a request wait its turn sooner.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 # These are the peaks of the slowest conversions, rounded up.

@@ -1,7 +1,5 @@
 """Conversion between JSON text and rows."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

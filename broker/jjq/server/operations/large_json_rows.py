@@ -4,8 +4,6 @@ A text column stores an object or a list as its JSON text. Parsing such a value 
 its size. Here it becomes a JSON string instead, with the text that `json_values.json_text` would print.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any

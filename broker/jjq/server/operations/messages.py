@@ -1,7 +1,5 @@
 """Messages that consist only of a body. In a topic with a schema, the body is the row as a JSON object."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from jjq.api.topic import Topic

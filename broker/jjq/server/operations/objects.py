@@ -1,7 +1,5 @@
 """Authorized access to large objects."""
 
-from __future__ import annotations
-
 from typing import IO
 
 from jjq.access import objects

@@ -1,7 +1,5 @@
 """Pipes for a caller with limited permissions, and the preview of a table."""
 
-from __future__ import annotations
-
 import functools
 import time
 from collections.abc import Iterable, Mapping
@@ -19,6 +17,7 @@ from jjq.server.operations.internals import internals
 from jjq.server.operations.jobs import hide_dead_letter, may_see_reader
 from jjq.server.operations.reports import hide_location
 from jjq.store import Store
+lazy from jjq.decoding.decoder import Decoder
 
 _PREVIEW_RECORDS = 1000
 _PREVIEW_BYTES = 1 << 20
@@ -133,8 +132,6 @@ def _authorized_pipe(store: Store, caller: Caller, name: Any, operation: str | N
 
 def preview(topic: Topic, rescue: bool) -> dict[str, Any]:
     """The columns that a JSON pipe would infer from a topic's first records."""
-    from jjq.decoding.decoder import Decoder
-
     if topic.schema is not None:
         raise SchemaMismatch(f"topic {topic.name!r} already has columns; a pipe decodes a topic without a schema")
     partitions = [bounds for bounds in topic.offsets() if bounds.end > bounds.start][:8]

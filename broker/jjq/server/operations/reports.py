@@ -1,7 +1,5 @@
 """Reports as clients may see them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from jjq import wire

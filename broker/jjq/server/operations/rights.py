@@ -1,7 +1,5 @@
 """Permission checks for operations that affect topics other than the one they name."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any

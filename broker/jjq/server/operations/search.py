@@ -1,7 +1,5 @@
 """Text search in the keys, values and headers of a topic."""
 
-from __future__ import annotations
-
 import functools
 import heapq
 import time

@@ -1,7 +1,5 @@
 """Updates the tail cache for all of an event loop's ready consumers in one call of one thread."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterable

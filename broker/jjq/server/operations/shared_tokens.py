@@ -1,7 +1,5 @@
 """The tokens of a shared store. They are in its catalog, so that all brokers agree on them."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

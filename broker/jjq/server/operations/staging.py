@@ -1,7 +1,5 @@
 """Committing staged files whose descriptions come from an untrusted client."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Cached topic handles for protocols that name the topic in every push."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Collection, Iterable

@@ -1,13 +1,13 @@
 """Where S3 requests go, and with which credentials. Only `profile_credentials` may cause a request."""
 
-from __future__ import annotations
-
 import json
 import os
 import re
 from collections.abc import Mapping
 from typing import Any
 from urllib.parse import quote
+lazy import configparser
+lazy import subprocess
 
 _PUBLIC_REGION = re.compile(r"(af|ap|ca|cn|eu|il|me|mx|sa|us|us-gov)-[a-z]+-\d+")
 _OTHER_HOSTS = ("use_fips_endpoint", "use_dualstack_endpoint")
@@ -76,8 +76,6 @@ def profile_credentials() -> dict[str, str]:
 
 def _export_credentials() -> dict[str, str]:
     """Ask the AWS CLI for temporary credentials, such as those of a role or single sign-on."""
-    import subprocess
-
     try:
         output = subprocess.check_output(_EXPORT_COMMAND, stdin=subprocess.DEVNULL, timeout=_EXPORT_TIMEOUT_S)
         credentials = json.loads(output)
@@ -107,8 +105,6 @@ def _profile_name() -> str:
 
 
 def _read_sections(file_name: str, configured_path: str | None) -> dict[str, dict[str, str]]:
-    import configparser
-
     config = configparser.RawConfigParser(strict=False, allow_no_value=True)
     try:
         config.read(os.path.expanduser(configured_path or f"~/.aws/{file_name}"), encoding="utf-8")

@@ -4,8 +4,6 @@ Copies of a store have the same ID and therefore the same keys. Only the owner m
 owner if it is still at the home that its catalog records, and the catalog's token matches the `owner` object.
 """
 
-from __future__ import annotations
-
 import json
 import uuid
 from collections.abc import Callable

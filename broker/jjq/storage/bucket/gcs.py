@@ -4,8 +4,6 @@ pyarrow's GCS file starts a download of the whole object before its first read, 
 begins. It does not reveal its access token, so these reads get theirs from google-auth.
 """
 
-from __future__ import annotations
-
 import os
 import ssl
 import threading
@@ -15,15 +13,14 @@ import warnings
 from collections.abc import Callable
 from functools import cache
 from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import parse_qsl, quote, unquote, urlsplit
 
 import pyarrow as pa
+lazy import urllib3
+lazy from urllib3.exceptions import HTTPError
 
 from jjq.storage.bucket.request_pool import SLOTS
-
-if TYPE_CHECKING:
-    import urllib3
 
 _SCOPE = "https://www.googleapis.com/auth/devstorage.read_only"
 _TIMEOUT_S = 15.0
@@ -62,8 +59,6 @@ def range_reader(url: str) -> Callable[[str, int, int], pa.Buffer] | None:
 
 def _create_pool(endpoint: str) -> urllib3.PoolManager:
     """Create a connection pool that uses the environment's proxy, if any. urllib3 comes with google-auth[requests]."""
-    import urllib3
-
     target = urlsplit(endpoint)
     tls = ssl.create_default_context() if target.scheme == "https" else None  # loads the certificates once
     # A redirect to another host drops the token. `_download` repeats failed requests.
@@ -77,8 +72,6 @@ def _create_pool(endpoint: str) -> urllib3.PoolManager:
 
 
 def _download(pool: urllib3.PoolManager, address: str, headers: dict[str, str]) -> bytes:
-    from urllib3.exceptions import HTTPError
-
     failure = ""
     for pause_s in (*_PAUSES_S, None):
         try:

@@ -1,7 +1,5 @@
 """Reads and checks the archived copies of large objects."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 from collections.abc import Callable

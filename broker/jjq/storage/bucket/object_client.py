@@ -3,8 +3,6 @@
 Paths are those of the file system, and failures are pyarrow's own.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import threading
@@ -15,10 +13,12 @@ from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
+lazy from pyarrow.fs import FileSelector
 
 from jjq.storage.bucket import object_url
 from jjq.storage.bucket.s3_lock import S3_LOCK
 from jjq.system import files
+lazy from jjq.storage.bucket import gcs
 
 Fetch = Callable[[int, int], pa.Buffer]  # reads a position and a length
 _CHUNKS_IN_FLIGHT = 4
@@ -43,8 +43,6 @@ class ObjectClient:
                 self._kind = self._fs.type_name
                 self._read_range = None
                 if self._kind == "gcs":
-                    from jjq.storage.bucket import gcs
-
                     self._read_range = gcs.range_reader(self._url)
                 self._root = root
             return self._root
@@ -105,8 +103,6 @@ class ObjectClient:
 
     def list(self, path: str) -> dict[str, int | None]:
         """The sizes of a directory's entries by name, with None for subdirectories."""
-        from pyarrow.fs import FileSelector
-
         # On GCS, a listing that is not recursive omits the subdirectories that have no marker object.
         entries: dict[str, int | None] = {}
         with self._request_lock:

@@ -7,8 +7,6 @@ ObjectStoreUnavailable.
 The methods that read also take the key of a pack member, or an alias; see `packs`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import math

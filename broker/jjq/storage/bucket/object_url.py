@@ -3,13 +3,14 @@
 A URL is stored in the catalog and sent to Spark, so it may hold settings but never credentials.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path
 from typing import Any
 from urllib.parse import SplitResult, parse_qsl, unquote, urlencode, urlsplit
+
+lazy import pyarrow as pa
+lazy from pyarrow import fs
 
 from jjq.errors import InvalidArgument
 from jjq.storage.bucket import aws, request_pool
@@ -96,9 +97,6 @@ def without_secrets(text: str) -> str:
 
 def connect(url: str) -> tuple[Any, str]:
     """Return a new pyarrow file system and the URL's path in it. Never pickle it: that would include its keys."""
-    import pyarrow as pa
-    from pyarrow import fs
-
     url_parts = urlsplit(url)
     location = url.partition("?")[0]
     options = dict(parse_qsl(url_parts.query))
@@ -124,8 +122,6 @@ def connect(url: str) -> tuple[Any, str]:
 
 def connect_below(url: str, region: str, directory: str) -> Any | None:
     """Return an S3 file system whose buckets are the subdirectories of `directory`, or None if that is impossible."""
-    from pyarrow import fs
-
     settings = _s3_settings_with_endpoint(dict(parse_qsl(urlsplit(url).query))) | {"region": region}
     if (endpoint := aws.endpoint_below(settings, directory)) is None:
         return None
@@ -134,8 +130,6 @@ def connect_below(url: str, region: str, directory: str) -> Any | None:
 
 
 def _connect_azure(url_parts: SplitResult, options: dict[str, str]) -> tuple[Any, str]:
-    from pyarrow import fs
-
     location = f"{url_parts.scheme}://{url_parts.netloc}{url_parts.path}"
     if host := _AZURE_HOST.fullmatch(url_parts.netloc.lower()):
         # pyarrow understands `container@account` only with the public cloud's dfs host, so the real hosts are options.

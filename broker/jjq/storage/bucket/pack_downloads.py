@@ -1,7 +1,5 @@
 """Downloads each pack once for a reader that wants many of its members, such as compaction."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 import threading

@@ -12,8 +12,6 @@ An *alias* lets a segment of another topic use the same file. The keys of all ro
 before `OBJECT$`, and those of a file from `FILE` to before `FILEA`.
 """
 
-from __future__ import annotations
-
 import re
 import uuid
 from collections.abc import Iterable, Sequence

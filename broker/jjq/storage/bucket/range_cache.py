@@ -3,8 +3,6 @@
 Objects never change, so entries need no invalidation. Readers verify cached bytes just as they do fetched ones.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import OrderedDict
 from collections.abc import Callable

@@ -5,8 +5,6 @@ run, which is fetched with one request, or with a few for some of its columns. A
 all within its own range.
 """
 
-from __future__ import annotations
-
 import bisect
 import itertools
 import tempfile

@@ -4,8 +4,6 @@ The pool is a bounded number of slots, and each call runs in a short-lived threa
 no free slot does the work itself. Nested use therefore cannot deadlock, and a hung bucket cannot block other callers.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable, Generator, Iterable

@@ -4,8 +4,6 @@ pyarrow's constructor waits until no request of any S3 file system is running, a
 A silent bucket would therefore stop every thread. Waiting here first stops only the thread that needs the new client.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

@@ -1,7 +1,5 @@
 """A partition's newest records in memory. Each conversion of them is kept, so that consumers can share it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Sequence
 from typing import Any, TypeVar
 

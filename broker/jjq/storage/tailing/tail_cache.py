@@ -1,7 +1,5 @@
 """The cached end of one partition, and the rules for when a read may use it without asking the store."""
 
-from __future__ import annotations
-
 import itertools
 import weakref
 from collections.abc import Hashable, Sequence

@@ -1,7 +1,5 @@
 """Tracks which readers tail which partitions, checks the store once for all of them, and limits the cache's size."""
 
-from __future__ import annotations
-
 import threading
 import time
 import weakref

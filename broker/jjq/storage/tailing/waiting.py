@@ -6,13 +6,12 @@ The loop calls an *attempt* until that returns a true value, and sleeps on a lis
 - After the deadline there is one last attempt, which sees every write from before the wait began. See `Wait`.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 import time
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
+lazy import asyncio
 
 from jjq.base.backoff import Backoff
 from jjq.storage.tailing.tail_cache import Wait
@@ -114,7 +113,6 @@ class WaitLoop:
 
         Cancellation does not stop a running attempt, so the attempt must keep its records for the next call.
         """
-        import asyncio  # imported lazily, because most programs never need it
 
         def arm_and_attempt(wait: Wait) -> Outcome:
             self._arm()

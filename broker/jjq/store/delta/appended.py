@@ -10,8 +10,6 @@ A correction moves offsets, so each stretch is translated into those of the curr
 sides of the saved position, that gives only a range. The position is then at the first row there that the copy lacks.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import logging

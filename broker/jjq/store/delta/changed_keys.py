@@ -3,8 +3,6 @@
 Each preimage or delete removes one earlier row. That row was either added earlier in the same feed, or is in the copy.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pyarrow as pa

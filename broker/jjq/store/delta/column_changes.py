@@ -1,7 +1,5 @@
 """Compares the columns of a copy, which other engines may have annotated, with those that the export writes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import pyarrow as pa

@@ -4,8 +4,6 @@ A broker's timestamp identifies a push, even after an update. A producer's may r
 whole rows may repeat: if the copy has two equal rows, they stand for the topic's first two.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import pyarrow as pa

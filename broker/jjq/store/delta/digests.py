@@ -1,7 +1,5 @@
 """Finds the partition values whose rows differ between two tables, in any order of rows and in bounded memory."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from typing import Any

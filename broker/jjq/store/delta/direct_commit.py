@@ -4,8 +4,6 @@ A removal counts only if it repeats the text of the file's path in the log. Spar
 `deltalake` always encodes that path as `city=Z%C3%BCrich/...`, so the file would stay in the table.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Runs an export once or continuously: checks its arguments and its table, updates it, and repeats after conflicts."""
 
-from __future__ import annotations
-
 import logging
 import math
 import time

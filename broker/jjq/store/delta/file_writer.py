@@ -3,8 +3,6 @@
 `write_deltalake` counts rows instead, and keeps a buffered file open for every partition value until the end of a write.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import time

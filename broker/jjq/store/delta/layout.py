@@ -1,7 +1,5 @@
 """The columns of a topic's Delta copy: the topic's own, its metadata, and the partition column."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 from datetime import date, timedelta

@@ -1,7 +1,5 @@
 """Where a Delta table is: jjq's URLs as the options of `deltalake`, and direct access to its files."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

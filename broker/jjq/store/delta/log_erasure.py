@@ -4,8 +4,6 @@ The commits up to the one that removed its last file name it. So do later checkp
 commits and checkpoints are deleted, and new checkpoints take their place. Every later commit stays, for streams and time travel.
 """
 
-from __future__ import annotations
-
 import bisect
 import json
 import re

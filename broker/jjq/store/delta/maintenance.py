@@ -1,7 +1,5 @@
 """Compacts an export's small files, and removes its obsolete files and log entries."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import re

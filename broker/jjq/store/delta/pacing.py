@@ -4,8 +4,6 @@ A replaced file stays for a fixed time. The export may replace one table's worth
 as the rest of the budget allows.
 """
 
-from __future__ import annotations
-
 import math
 
 BUDGET_IN_TABLE_SIZES = 10

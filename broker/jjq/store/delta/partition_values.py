@@ -1,7 +1,5 @@
 """The folders of a partitioned copy, and the values that cannot name one."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 from urllib.parse import quote

@@ -1,7 +1,5 @@
 """The state of a topic that a version of the Delta table holds."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple

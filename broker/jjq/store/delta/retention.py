@@ -4,8 +4,6 @@ jjq sets Delta Lake's two retention properties from the grace period. A longer v
 and stays. A stream needs the files of the commits that it reads, so that value also keeps the replaced files.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Mapping

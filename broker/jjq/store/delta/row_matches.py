@@ -1,7 +1,5 @@
 """Finds the rows that a copy must lose, and reads the other rows of their files."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """A topic's table at one read point, with the columns and types of its Delta copy."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 

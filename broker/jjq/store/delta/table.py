@@ -5,8 +5,6 @@
   competing runs, one therefore fails before it can repeat a row.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import time

@@ -9,8 +9,6 @@ corrections and everything else     rewrite all                         rewrite 
 Without a key, the records that were appended meanwhile follow in a commit of their own, which streams do not skip.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal

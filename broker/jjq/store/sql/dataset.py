@@ -1,7 +1,5 @@
 """A topic as a pyarrow Dataset, to which DuckDB passes the columns and filters of each scan."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import importlib

@@ -1,7 +1,5 @@
 """Binds a query in a DuckDB database of its own, which has a view for each table that the query names."""
 
-from __future__ import annotations
-
 import glob
 import os
 from collections.abc import Callable, Mapping, Sequence

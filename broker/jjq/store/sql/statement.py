@@ -1,7 +1,5 @@
 """Checks that a statement is a query, and finds the names in it with DuckDB's parser."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, field
 from typing import Any

@@ -1,7 +1,5 @@
 """Describes the times in a backlog: from the statistics of its batches, and more finely by reading some of them."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

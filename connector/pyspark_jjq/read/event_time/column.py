@@ -1,7 +1,5 @@
 """The column that eventTimeOrder names, and its values as integers: microseconds since 1970, with dates at midnight UTC."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, date, datetime

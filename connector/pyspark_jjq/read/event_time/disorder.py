@@ -1,7 +1,5 @@
 """Warns when a limit leaves records unread that a watermark may drop as late."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import logging

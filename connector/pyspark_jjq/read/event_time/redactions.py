@@ -3,8 +3,6 @@
 Only the erased time could tell whether such a record has been read, so delivering it might repeat it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from jjq import Topic

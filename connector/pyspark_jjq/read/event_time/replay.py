@@ -5,8 +5,6 @@ Estimates assume that all rows of a block have its highest time, until its times
 if the end of a range would cut through too many such rows. Estimates affect the sizes of micro-batches, never their rows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple

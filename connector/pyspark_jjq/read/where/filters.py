@@ -1,7 +1,5 @@
 """Translation of the filters that Spark pushes down to predicates."""
 
-from __future__ import annotations
-
 import datetime as dt
 from decimal import Decimal, DefaultContext
 from typing import Any

@@ -4,8 +4,6 @@ A copy that might not fit is measured before any of it is written. If it is too 
 chosen by their hashes. Lookups read the other keys from the store.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import logging

@@ -1,7 +1,5 @@
 """Holds the current copies of one table, each for a group of its partitions, and owns their files."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Iterable, Iterator, Sequence

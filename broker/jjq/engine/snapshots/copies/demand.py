@@ -4,8 +4,6 @@ A copy costs about one scan. It is *earned* once the lookups without it have dec
 never by the time of the first lookup. The counts then start again.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """Reads a table, and later its new records, for a copy. Any loss or damage raises an error, so a copy is always complete."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 

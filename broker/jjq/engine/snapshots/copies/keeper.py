@@ -8,8 +8,6 @@
 This work runs in a thread, which ends when there is none. No answer depends on it: each lookup checks the end offsets.
 """
 
-from __future__ import annotations
-
 import atexit
 import logging
 import math

@@ -1,7 +1,5 @@
 """Answers reads by key from a table's copies, and from its snapshots and tails for the keys that those lack."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 import pyarrow as pa

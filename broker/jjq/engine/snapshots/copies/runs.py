@@ -4,8 +4,6 @@ As in a snapshot, the index is a sorted array of `CRC32C(key) << 32 | row number
 because Arrow takes rows quickly only from contiguous arrays.
 """
 
-from __future__ import annotations
-
 import bisect
 import functools
 import itertools

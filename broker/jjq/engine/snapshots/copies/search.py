@@ -6,8 +6,6 @@ therefore never ahead of those. The lookup adds the records in between, so it se
 Only one thread at a time adds a partition's records. The others wait for it, and then take the copies again.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace

@@ -10,8 +10,6 @@ A record that loses by `sequence_by` never enters a run. A copy does not depend 
 built. It is immutable, so threads search it without a lock.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace

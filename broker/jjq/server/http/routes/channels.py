@@ -1,7 +1,5 @@
 """Routes for channels."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """The route that lists a cluster's brokers."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The event bus at `/api/events`, backed by a single-partition topic with the columns `type` and `body`."""
 
-from __future__ import annotations
-
 import base64
 import bisect
 import copy

@@ -1,7 +1,5 @@
 """Routes for Kafka's consumer groups and transactions."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from jjq.api.consume.groups import GroupInfo

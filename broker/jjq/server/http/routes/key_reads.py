@@ -3,8 +3,6 @@
 Each request is authorized before it waits here, and the lookup does not depend on its token.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 

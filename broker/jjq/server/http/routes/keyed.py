@@ -1,7 +1,5 @@
 """Routes for a topic's current table, and for deleting keys from it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Annotated, Any, Literal

@@ -1,7 +1,5 @@
 """Routes for maintenance, verification, redaction and vacuuming."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -3,8 +3,6 @@
 A cursor covers all matching topics. Those missing from it, such as a recreated topic, are read from their start.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """Routes that replace and rename topics, and declare namespaces."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from starlette.responses import Response

@@ -1,7 +1,5 @@
 """Routes for uploading and downloading large objects."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

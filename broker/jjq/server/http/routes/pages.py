@@ -1,7 +1,5 @@
 """Routes for the console, the API description, and the sessions and tickets of browsers."""
 
-from __future__ import annotations
-
 from importlib.resources import files
 from typing import Any
 from urllib.parse import parse_qsl

@@ -1,7 +1,5 @@
 """Routes for pipes."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Literal
 
 from msgspec import Meta

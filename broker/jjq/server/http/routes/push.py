@@ -1,7 +1,5 @@
 """Routes for pushing and publishing records."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

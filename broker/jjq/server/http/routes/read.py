@@ -1,7 +1,5 @@
 """Routes for reading, searching and following one topic."""
 
-from __future__ import annotations
-
 import functools
 import time
 from collections.abc import Callable, Iterator, Sequence

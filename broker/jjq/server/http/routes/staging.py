@@ -1,7 +1,5 @@
 """Routes for staging files and committing them atomically, across topics and processes."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from dataclasses import asdict

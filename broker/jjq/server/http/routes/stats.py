@@ -1,7 +1,5 @@
 """Routes for statistics, health checks and metrics."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """Routes for exactly-once writers and jobs."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from typing import Any
 

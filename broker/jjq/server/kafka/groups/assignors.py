@@ -1,7 +1,5 @@
 """Divides partitions among the members of a group with `group.protocol=consumer`."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Mapping
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The committed offsets of consumer groups. These functions block, and run after the coordinator's checks."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Collection, Iterator, Mapping

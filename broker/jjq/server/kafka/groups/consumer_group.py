@@ -7,8 +7,6 @@ step has a new member epoch, so a heartbeat's epoch shows which assignment its s
 A transition that changes any saved field raises the group's epoch by one. The caller must then save the result.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping

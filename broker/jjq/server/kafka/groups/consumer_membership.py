@@ -4,8 +4,6 @@ The format is shared with classic groups, so older versions of jjq can list the 
 Their brokers must not coordinate it. Each member is therefore saved with null `protocols`, which they cannot load.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from jjq.server.kafka.groups.assignors import ListedTopic, Partition

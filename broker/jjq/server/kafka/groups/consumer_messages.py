@@ -1,7 +1,5 @@
 """Converts between a `ConsumerGroup` and the messages of its protocol."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -4,8 +4,6 @@ One broker coordinates each group. The catalog has the group's members, offsets 
 from an earlier generation.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import time

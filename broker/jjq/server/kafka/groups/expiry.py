@@ -1,7 +1,5 @@
 """Deletes the consumer groups that have been unused for `group_retention`."""
 
-from __future__ import annotations
-
 import threading
 
 from jjq.errors import JjqError, StoreClosed

@@ -4,8 +4,6 @@ A rebalance has two steps. All members join, and the group gets a new generation
 which the other members are waiting for.
 """
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from collections import Counter

@@ -4,8 +4,6 @@ A processor restores its state up to the end of a changelog, and then continues 
 excludes pending records, so a commit in between would lose an update.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Collection

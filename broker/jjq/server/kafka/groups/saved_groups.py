@@ -4,8 +4,6 @@ A group moves when a broker starts or stops. Its next coordinator loads the memb
 rebalance, and a later rebalance waits until each of them has given up its partitions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

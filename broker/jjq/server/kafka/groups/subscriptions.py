@@ -1,7 +1,5 @@
 """The topics that members can subscribe to, and the patterns that select them."""
 
-from __future__ import annotations
-
 import functools
 import math
 import threading

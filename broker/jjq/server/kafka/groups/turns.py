@@ -4,8 +4,6 @@ Consumers that start together also commit together. With a thread each, they wou
 GIL, and delay all records until the last had finished. The catalog takes one write at a time anyway.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

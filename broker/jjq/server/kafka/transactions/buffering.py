@@ -1,7 +1,5 @@
 """Buffers the batches of a transaction's produce requests. Whatever could make the commit fail is refused here."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Sequence
 

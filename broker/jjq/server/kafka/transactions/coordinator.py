@@ -4,8 +4,6 @@ The catalog has all state, so any broker can serve any request. A request loads 
 saves the result. It starts again if another request has saved one in between.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import secrets

@@ -1,7 +1,5 @@
 """The requests that list and describe transactions and producers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from jjq.server.kafka.codes import Code, KafkaError

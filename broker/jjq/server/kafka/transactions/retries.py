@@ -8,8 +8,6 @@ that stays open during a pause stands in for that proof, because clients close t
 network partition can hide that, so a request is never confirmed for a transaction that began after its arrival.
 """
 
-from __future__ import annotations
-
 from jjq.server.kafka.codes import Code
 from jjq.server.kafka.messages import Request
 

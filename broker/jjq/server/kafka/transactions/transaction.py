@@ -1,7 +1,5 @@
 """The state of a transactional ID, as a value with pure transitions. A transition refuses by raising KafkaError."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace

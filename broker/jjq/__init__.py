@@ -55,7 +55,7 @@ from jjq.errors import (
     WriterConflict,
 )
 
-if _typing.TYPE_CHECKING:
+if _typing.TYPE_CHECKING:  # noqa: TID251 - lazy imports would bypass the guard in `_exports`
     from jjq.access.read_point import ReadPoint
     from jjq.access.stage import Stage
     from jjq.access.topic_log import TopicReader

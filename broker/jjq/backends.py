@@ -1,5 +1,7 @@
 """Creates the backend of a store. Each backend is imported on first use, because most programs need only one."""
 
+# ruff: noqa: PLC0415 - each import must happen inside its guard
+
 import contextlib
 import importlib
 import os
@@ -8,7 +10,7 @@ from typing import Any
 from jjq.api.backend import Backend
 from jjq.base.imports import late_import
 from jjq.base.urls import is_database_url
-from jjq.errors import InvalidArgument, JjqError
+from jjq.errors import InvalidArgument
 from jjq.system import posix
 lazy from jjq.storage.contracts import Storage
 
@@ -77,7 +79,7 @@ def preload(*kinds: str) -> None:
     _silence_grpc()
     with late_import():
         for name in (*_EVERY_STORE, *(name for kind in kinds or _PRELOADED for name in _PRELOADED[kind])):
-            with contextlib.suppress(ImportError, JjqError):
+            with contextlib.suppress(ImportError):
                 importlib.import_module(name)
 
 

@@ -17,7 +17,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from jjq.base.extras import install_advice
 from jjq.base.names import visible_name
 from jjq.base.urls import is_database_url
 from jjq.directory import layout
@@ -81,10 +80,6 @@ def migrate(
         raise InvalidArgument("migrate takes a store's directory, followed by a URL such as postgresql://host/database")
     root = directory.directory_of(path)
     bucket = check_url(data)
-    try:
-        from jjq.postgres.importing import StoreImport
-    except ImportError as error:
-        raise InvalidArgument(f"a shared store needs the `postgres` extra; {install_advice('postgres')}") from error
     with files.translate_errors("migrate", root):
         directory.prepare(root, create=False, read_only=False)
         retired_identity = _read_retired(root)

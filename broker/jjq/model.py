@@ -413,7 +413,7 @@ class StagedFile:
             staged = kind(**values)
         except (TypeError, ValueError, RecursionError) as error:
             raise InvalidArgument(f"invalid staged file: {error}; pass the text from to_json unchanged") from error
-        numbers = (values[declared.name] for declared in fields(cls) if declared.type == "int")
+        numbers = (values[declared.name] for declared in fields(cls) if declared.type is int)
         names = (staged.topic_id, staged.topic, staged.uuid, values.get("schema", ""))
         if not all(type(number) is int for number in numbers) or not all(isinstance(name, str) for name in names):
             raise InvalidArgument("invalid staged file: a value has the wrong type")

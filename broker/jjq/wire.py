@@ -10,7 +10,7 @@ import json
 import struct
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
-from datetime import UTC, date, datetime, time, timedelta
+from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from typing import Any, NamedTuple
 
@@ -18,6 +18,7 @@ import pyarrow as pa
 
 from jjq import errors
 from jjq.base.checks import check_int, short_repr
+from jjq.base.clock import EPOCH
 from jjq.base.offset_ranges import ranges_after
 from jjq.base.release import VERSION
 from jjq.classes.json_dicts import RowWithJson, with_json_names
@@ -51,7 +52,6 @@ _ONE_VALUE = struct.Struct("<BIIqq")
 _KEY_LENGTH = struct.Struct("<I")
 _ONE_ANSWER = struct.Struct("<Bqq")
 _SCALARS = frozenset({str, bytes, int, float, bool, type(None)})
-_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _PLAIN_DECODER = json.JSONDecoder()
 _US = timedelta(microseconds=1)
 # An error travels in a call's trailers, which gRPC limits to 8 KiB. They hold the message up to three times:
@@ -80,7 +80,7 @@ def encode(message: Any) -> bytes:
             return {"$b": [tail_length - len(tail[-1]), len(tail[-1])]}
         if isinstance(value, datetime):
             is_aware = value.tzinfo is not None
-            return {"$t": [(value - (_EPOCH if is_aware else _EPOCH.replace(tzinfo=None))) // _US, is_aware]}
+            return {"$t": [(value - (EPOCH if is_aware else EPOCH.replace(tzinfo=None))) // _US, is_aware]}
         if isinstance(value, timedelta):
             return {"$i": value // _US}
         if isinstance(value, date):
@@ -121,7 +121,7 @@ def decode(data: bytes | pa.Buffer) -> Any:
                 return data[start + position : start + position + length]
             case "$t":
                 us, is_aware = value
-                return (_EPOCH if is_aware else _EPOCH.replace(tzinfo=None)) + us * _US
+                return (EPOCH if is_aware else EPOCH.replace(tzinfo=None)) + us * _US
             case "$i":
                 return value * _US
             case "$c":

@@ -8,24 +8,24 @@ import warnings
 from collections.abc import Iterator, Sequence
 from typing import Any, Unpack
 
-lazy import pyarrow as pa
-lazy from pyspark.errors import PySparkException
-lazy from pyspark.sql import DataFrame, SparkSession, functions, types
-lazy from pyspark.sql.types import StructType
+import pyarrow as pa
+from pyspark.errors import PySparkException
+from pyspark.sql import DataFrame, SparkSession, functions, types
+from pyspark.sql.types import StructType
 
+from jjq import InvalidArgument, SchemaMismatch
+from jjq.api.settings import DecodingOptions
+from jjq.columns import compute
+from jjq.columns.declared_key import DELETED, declare_key
+from jjq.columns.schema import check_schema
+from jjq.decoding.decoder import Decoder
+from jjq.decoding.names import RESCUED, TableRules
+from jjq.decoding.protobuf_history import FieldHistory
+from jjq.decoding.protobuf_settings import with_compiled_proto, with_proto_content
+from jjq.pipe_settings import Decoding
 from pyspark_jjq.errors import message_first
 from pyspark_jjq.minimum_spark import require_spark_4
-lazy from jjq import InvalidArgument, SchemaMismatch
-lazy from jjq.api.settings import DecodingOptions
-lazy from jjq.columns import compute
-lazy from jjq.columns.declared_key import DELETED, declare_key
-lazy from jjq.columns.schema import check_schema
-lazy from jjq.decoding.decoder import Decoder
-lazy from jjq.decoding.names import RESCUED, TableRules
-lazy from jjq.decoding.protobuf_history import FieldHistory
-lazy from jjq.decoding.protobuf_settings import with_compiled_proto, with_proto_content
-lazy from jjq.pipe_settings import Decoding
-lazy from pyspark_jjq.schemas import spark_field, topic_schema
+from pyspark_jjq.schemas import spark_field, topic_schema
 
 log = logging.getLogger("jjq.spark")
 

@@ -6,15 +6,15 @@ Spark imports this module on every data source lookup, so other imports are insi
 from collections import Counter
 from typing import Any, Unpack
 
-lazy from pyspark.sql import DataFrame, SparkSession, is_remote
+from pyspark.sql import DataFrame, SparkSession, is_remote
 
+from jjq import InvalidArgument
+from jjq.history.run_ids import RunId, run_with_call
 from pyspark_jjq.minimum_spark import require_spark_4
-lazy from jjq import InvalidArgument
-lazy from jjq.history.run_ids import RunId, run_with_call
-lazy from pyspark_jjq.options.keywords import SinkKeywords
-lazy from pyspark_jjq.write.call_site import name_of_call
-lazy from pyspark_jjq.write.checkpoints import LoggedBatch, read_in_session
-lazy from pyspark_jjq.write.identity import (
+from pyspark_jjq.options.keywords import SinkKeywords
+from pyspark_jjq.write.call_site import name_of_call
+from pyspark_jjq.write.checkpoints import LoggedBatch, read_in_session
+from pyspark_jjq.write.identity import (
     RUN_OPTION,
     SOURCE_OPTION,
     ConnectCaller,

@@ -1,16 +1,16 @@
 """The entry point of `format("jjq")`, which creates readers and writers."""
 
+from collections.abc import Mapping
 from dataclasses import replace
-lazy from collections.abc import Mapping
 
-from pyspark.sql.datasource import DataSource
-lazy from pyspark.sql.datasource import (
+from pyspark.sql.datasource import (
+    DataSource,
     DataSourceReader,
     DataSourceStreamReader,
     DataSourceStreamWriter,
     DataSourceWriter,
 )
-lazy from pyspark.sql.types import StructType
+from pyspark.sql.types import StructType
 
 from pyspark_jjq.errors import is_spark_worker, message_first
 lazy from jjq import InvalidArgument, JjqError, Topic

@@ -6,11 +6,11 @@ In the adapter's children, each link keeps the stores that it uses open, and `cl
 import contextlib
 import os
 import threading
-import time
 from collections.abc import Hashable, Iterator
 from dataclasses import dataclass, field
 
 from jjq import JjqError, Store
+from jjq.base.clock import monotonic
 
 MAX_UNUSED = 16
 UNUSED_S = 60.0
@@ -20,7 +20,7 @@ UNUSED_S = 60.0
 class CacheEntry:
     store: Store
     identity: object  # of the files from which it was opened
-    used_at: float = field(default_factory=time.monotonic)
+    used_at: float = field(default_factory=monotonic)
     polled_ids: dict[object, set[str]] = field(default_factory=dict)  # by selection, the topics of its last poll
 
 
@@ -38,7 +38,7 @@ def find(key: Hashable) -> CacheEntry | None:
     """
     with _lock:
         if (entry := _entries.get((os.getpid(), key))) is not None:
-            entry.used_at, thread_entries = time.monotonic(), _in_use_by_thread.get(threading.get_ident())
+            entry.used_at, thread_entries = monotonic(), _in_use_by_thread.get(threading.get_ident())
             for entries in _in_use_by_thread.values() if thread_entries is None else [thread_entries]:
                 entries.add(entry)
         return entry
@@ -75,14 +75,14 @@ def keeping_open() -> Iterator[None]:
     finally:
         with _lock:
             for entry in _in_use_by_thread.pop(threading.get_ident()):
-                entry.used_at = time.monotonic()
+                entry.used_at = monotonic()
 
 
 def close_unused() -> None:
     """Close the stores that no thread uses, except the MAX_UNUSED most recent that were used within UNUSED_S."""
     with _lock:
         entries_in_use = set().union(*_in_use_by_thread.values())
-        idle_cutoff = time.monotonic() - UNUSED_S
+        idle_cutoff = monotonic() - UNUSED_S
         keys = sorted(
             (key for key in _entries if _entries[key] not in entries_in_use), key=lambda key: -_entries[key].used_at
         )

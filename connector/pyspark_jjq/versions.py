@@ -2,7 +2,7 @@
 
 import importlib.util
 import inspect
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any  # noqa: TID251 - type checkers see only the newest Spark
 
 import pyarrow as pa
 import pyspark

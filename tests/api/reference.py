@@ -3,6 +3,7 @@
 import inspect
 import re
 import textwrap
+from annotationlib import Format, get_annotations
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -93,7 +94,7 @@ def members(kind: type) -> Iterator[tuple[str, Any]]:
 
 def signature(name: str, function: Any, returns: str | None = None) -> str:
     """Formats a call without parameter types or test-only parameters."""
-    found = inspect.signature(function)
+    found = inspect.signature(function, annotation_format=Format.STRING)
     kept = [
         each.replace(annotation=inspect.Parameter.empty)
         for each in found.parameters.values()
@@ -142,7 +143,7 @@ def section(kind: type, variable: str) -> list[str]:
     for name, each in members(kind):
         if isinstance(each, property):
             assert description(each), f"{variable}.{name} needs a docstring"
-            returns = inspect.signature(each.fget).return_annotation.replace("|", r"\|")
+            returns = get_annotations(each.fget, format=Format.STRING)["return"].replace("|", r"\|")
             rows.append(f"| `{variable}.{name}` | `{returns}` | {' '.join(description(each).split())} |")
     if rows:
         parts.append("\n".join(["| Property | Type | Description |", "|---|---|---|", *rows]))

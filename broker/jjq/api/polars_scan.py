@@ -19,7 +19,7 @@ lazy from jjq.filters.from_polars import to_sql
 def import_polars() -> Any:
     """Returns the module `polars`, or raises an error that says how to install it."""
     try:
-        import polars as pl
+        import polars as pl  # noqa: PLC0415
     except ModuleNotFoundError as error:
         raise ModuleNotFoundError(
             "this call needs Polars (pip install polars); read() gives the rows as Arrow", name=error.name

@@ -5,6 +5,7 @@ import re
 import socket
 import time
 from datetime import UTC, date, datetime, timedelta
+from types import SimpleNamespace
 from typing import cast
 
 from jjq.base.checks import MAX_INT, check_int, short_repr
@@ -35,6 +36,9 @@ _NANOSECONDS = range(LATEST_US + 1, 4_102_444_800_000_000_000)  # the years 1978
 # For deadlines that threads share. In an application's tests, freezegun replaces `time.monotonic` and its aliases with a
 # clock that is frozen or real depending on the depth of the call.
 monotonic = functools.partial(time.monotonic)
+EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+# For tables that a module builds when it loads, which may be while freezegun has replaced these classes.
+REAL_CLASSES = SimpleNamespace(date=date, datetime=datetime)
 
 
 def from_iso(text: str) -> datetime:

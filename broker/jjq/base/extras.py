@@ -2,10 +2,16 @@
 
 import re
 import shlex
+lazy from importlib import metadata
 
 from jjq.base.imports import late_import
+from jjq.errors import InvalidArgument
 
 _EXTRA_MARKER = re.compile(r"""(?: and )?extra == ["'](?P<name>[\w-]+)["']""")
+
+
+class MissingExtra(InvalidArgument, ImportError):
+    """This process lacks an optional library. Tools that inspect a module's lazy imports expect an ImportError."""
 
 
 def install_advice(*extras: str) -> str:
@@ -21,10 +27,9 @@ def install_advice(*extras: str) -> str:
 
 def _list_requirements(extras: tuple[str, ...]) -> list[str]:
     """Returns the pip requirements of these extras, or an empty list if jjq is not installed."""
-    with late_import():
-        from importlib import metadata
     try:
-        declared_requirements = metadata.requires("jjq") or []
+        with late_import():
+            declared_requirements = metadata.requires("jjq") or []
     except metadata.PackageNotFoundError:
         return []
     requirements = set()

@@ -3,7 +3,6 @@
 import os
 import random
 import re
-import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
@@ -18,7 +17,7 @@ import jjq
 from jjq.access import append, outcomes
 from jjq.access.partitioning import column_name, to_physical_table
 from jjq.base.checks import check_int, parse_size
-from jjq.base.clock import check_timestamp_us, from_us, now_us, parse_duration, parse_instant
+from jjq.base.clock import check_timestamp_us, from_us, monotonic, now_us, parse_duration, parse_instant
 from jjq.base.suggestions import add_key_hint, command_line
 from jjq.cli import arguments, output
 from jjq.cli.exits import interrupt_on_sigterm
@@ -269,7 +268,7 @@ class TopicLoad:
     records: int = 0
     dropped: int = 0
     partitions: dict[int, dict[str, int]] = field(default_factory=dict)
-    started: float = field(default_factory=time.monotonic)
+    started: float = field(default_factory=monotonic)
     files: list[dict[str, Any]] = field(default_factory=list)  # progress of each input that was started
     finished_bytes: int = 0
 
@@ -501,5 +500,5 @@ class TopicLoad:
             "bytes": self.finished_bytes,
             "duplicate": duplicate,
             "partitions": {str(partition): totals for partition, totals in sorted(self.partitions.items())},
-            "seconds": round(time.monotonic() - self.started, 3),
+            "seconds": round(monotonic() - self.started, 3),
         }

@@ -11,10 +11,10 @@ from jjq.cli import arguments
 from jjq.cli.invocation import DEFAULT_STORE, NEEDS_DIRECTORY, Invocation
 from jjq.cli.parsing import Command, option, setting_options
 from jjq.cli.usage import UsageError
-from jjq.server.settings import FIELDS, ServerSettings, is_size, load
+from jjq.server.settings import FIELDS, ServerSettings, is_size, load, value_type
 lazy from jjq.server import logs, run
 
-_METAVARS = {"Path": "FILE", "int": "N", "float": "SECONDS", "str": "TEXT"}
+_METAVARS = {Path: "FILE", int: "N", float: "SECONDS", str: "TEXT"}
 
 config_option = option("--config FILE", "TOML file of broker settings.  [default: $JJQ_CONFIG]", arguments.FILE)
 
@@ -34,13 +34,13 @@ def _describe_setting(name: str) -> tuple[str, str, Any, str]:
     """Describe a broker setting as an option. Its value stays text, which `load` parses."""
     field = FIELDS[name]
     flag = name.replace("_", "-")
-    type_name = str(field.type).removesuffix(" | None")
+    kind = value_type(name)
     description = field.metadata["about"]
-    metavar = "SIZE" if is_size(name) else _METAVARS.get(type_name, "LIST")
+    metavar = "SIZE" if is_size(name) else _METAVARS.get(kind, "LIST")
     return (
-        f"--{flag}/--no-{flag}" if type_name == "bool" else f"--{flag} {metavar}",
+        f"--{flag}/--no-{flag}" if kind is bool else f"--{flag} {metavar}",
         f"{description[0].upper()}{description[1:].rstrip('.')}.",
-        click.Path(readable=False) if type_name == "Path" else None,
+        click.Path(readable=False) if kind is Path else None,
         format_default(field.default),
     )
 

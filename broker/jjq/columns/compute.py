@@ -6,6 +6,7 @@ It also has a few searches and sorts that are built on it.
 from typing import Any, NamedTuple
 
 import pyarrow as pa
+lazy import pyarrow.compute as pc
 
 from jjq.base.imports import late_import
 
@@ -14,23 +15,19 @@ _SLOTS_PER_VALUE = 5  # these take about the memory of a hash table, and allow f
 
 def __getattr__(name: str) -> Any:
     with late_import():
-        import pyarrow.compute
-
-    function = getattr(pyarrow.compute, name)
+        function = getattr(pc, name)
     globals()[name] = function  # later lookups bypass __getattr__
     return function
 
 
 def dense_slots(values: pa.Array) -> pa.Array | None:
     """Return each int64 value's distance from the lowest, or None unless an array can replace their hash table."""
-    import pyarrow.compute
-
     if values.type != pa.int64() or values.null_count or not len(values):
         return None
-    low, high = pyarrow.compute.min_max(values).values()
+    low, high = pc.min_max(values).values()
     if high.as_py() - low.as_py() >= _SLOTS_PER_VALUE * len(values):
         return None
-    return pyarrow.compute.subtract(values, low)
+    return pc.subtract(values, low)
 
 
 class DenseSet(NamedTuple):
@@ -43,24 +40,18 @@ class DenseSet(NamedTuple):
     @staticmethod
     def of(values: pa.Array) -> DenseSet | None:
         """Return the set of some values, or None if they are too scattered."""
-        import pyarrow.compute
-
         slots = dense_slots(values)
         if slots is None:
             return None
-        low, high = pyarrow.compute.min_max(values).values()
-        positions = pyarrow.compute.inverse_permutation(
-            slots, max_index=high.as_py() - low.as_py(), output_type=pa.int32()
-        )
+        low, high = pc.min_max(values).values()
+        positions = pc.inverse_permutation(slots, max_index=high.as_py() - low.as_py(), output_type=pa.int32())
         return DenseSet(low, high, positions.is_valid())
 
     def contains(self, values: pa.Array | pa.ChunkedArray) -> pa.Array | pa.ChunkedArray:
         """Return whether each int64 value is in the set. The values must not be null."""
-        import pyarrow.compute
-
-        nearest_values = pyarrow.compute.max_element_wise(pyarrow.compute.min_element_wise(values, self.high), self.low)
-        is_set = self.bits.take(pyarrow.compute.subtract(nearest_values, self.low))
-        return pyarrow.compute.and_(is_set, pyarrow.compute.equal(values, nearest_values))
+        nearest_values = pc.max_element_wise(pc.min_element_wise(values, self.high), self.low)
+        is_set = self.bits.take(pc.subtract(nearest_values, self.low))
+        return pc.and_(is_set, pc.equal(values, nearest_values))
 
 
 def sort_numbers(numbers: pa.Array) -> pa.Array:
@@ -75,8 +66,6 @@ def sort_numbers(numbers: pa.Array) -> pa.Array:
 
 def last_positions(slots: pa.Array) -> pa.Array:
     """The last position of each distinct value, in order of value. The values must be small, and not negative."""
-    import pyarrow.compute
-
-    highest_slot = pyarrow.compute.max(slots).as_py() or 0
+    highest_slot = pc.max(slots).as_py() or 0
     # Of equal indices, the last one wins.
-    return pyarrow.compute.inverse_permutation(slots, max_index=highest_slot, output_type=pa.int32()).drop_null()
+    return pc.inverse_permutation(slots, max_index=highest_slot, output_type=pa.int32()).drop_null()

@@ -91,7 +91,7 @@ def fit_row(value: Any, schema: pa.Schema) -> dict[str, Any]:
 @functools.cache
 def _msgspec() -> Any:
     try:
-        import msgspec.json
+        import msgspec.json  # noqa: PLC0415
     except ImportError:
         return None
     return msgspec

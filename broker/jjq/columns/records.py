@@ -137,7 +137,7 @@ def python_value(scalar: pa.Scalar) -> Any:
 def to_frame(table: pa.Table) -> Any:
     """Convert a table to pandas. A column with out-of-range times, or integers that would be rounded, holds objects."""
     try:
-        import pandas as pd
+        import pandas as pd  # noqa: PLC0415
     except ModuleNotFoundError as error:
         raise ModuleNotFoundError(
             "a DataFrame needs pandas (pip install pandas); read() gives the rows as Arrow", name=error.name

@@ -8,12 +8,13 @@ from typing import Any
 import pyarrow as pa
 lazy import fastavro
 
+from jjq.base.extras import MissingExtra
 from jjq.columns.coercion import CONVERSION_ERRORS
 from jjq.columns.schema import check_schema
 from jjq.decoding.avro_aliases import Alias, FieldNamer
 from jjq.decoding.avro_schemas import translate
 from jjq.decoding.declared import AS_IS, NewFieldMode, top_level_columns
-from jjq.decoding.extras import MissingExtra, require_extra
+from jjq.decoding.extras import require_extra
 from jjq.decoding.framing import SchemaName, prefix_of, schema_name
 from jjq.decoding.names import NO_COLUMNS, column_name
 from jjq.decoding.registry import SchemaRegistry

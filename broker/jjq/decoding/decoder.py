@@ -9,6 +9,7 @@ from typing import Any
 import pyarrow as pa
 
 from jjq.base.checks import short_repr
+from jjq.base.extras import MissingExtra
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED, KeyFormat
 from jjq.columns.provisional import apply_replacements, innermost_type, leaves_by_path
@@ -16,7 +17,7 @@ from jjq.columns.schema import match_names
 from jjq.decoding.avro_aliases import Alias
 from jjq.decoding.avro_format import AvroFormat
 from jjq.decoding.connect import struct_fields
-from jjq.decoding.extras import MissingExtra, require_extra
+from jjq.decoding.extras import require_extra
 from jjq.decoding.framing import KEY_HEADER, PREFIX_BYTES, VALUE_HEADER, prefix_of, prepend_schema_ids, schema_name
 from jjq.decoding.inference import common_schema, count_columns
 from jjq.decoding.json_format import JsonFormat

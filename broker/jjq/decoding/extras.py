@@ -2,14 +2,9 @@
 
 import importlib
 
-from jjq.base.extras import install_advice
-from jjq.errors import InvalidArgument
+from jjq.base.extras import MissingExtra, install_advice
 
 _MODULES = {"avro": ["fastavro"], "protobuf": ["ptars", "google.protobuf", "google.type", "grpc_tools"]}
-
-
-class MissingExtra(InvalidArgument):
-    """This process lacks a format's library."""
 
 
 def require_extra(extra: str) -> None:

@@ -3,12 +3,13 @@
 import functools
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from datetime import date, datetime, time
+from datetime import datetime, time
 from decimal import Decimal
 from typing import Any, NamedTuple
 
 import pyarrow as pa
 
+from jjq.base.clock import REAL_CLASSES
 from jjq.columns.evolution import merge_schemas
 from jjq.columns.id_keys import keys_rarely_repeat
 from jjq.columns.iso_times import may_be_range
@@ -30,7 +31,8 @@ _OBJECT = pa.struct([])
 _LIST = pa.list_(pa.null())
 _NUMBER = pa.int64()
 _LOCAL_TIME = pa.timestamp("us")
-_KINDS = {bool: pa.bool_(), dict: _OBJECT, list: _LIST, bytes: pa.binary(), date: pa.date32(), time: TIME}
+_KINDS = {bool: pa.bool_(), dict: _OBJECT, list: _LIST, bytes: pa.binary(), time: TIME}
+_KINDS[REAL_CLASSES.date] = pa.date32()
 _KINDS |= dict.fromkeys((int, Decimal, SpelledNumber, float), _NUMBER)
 _SCALES = (0, 2, 6, 12, 19)  # few steps, because each one changes the schema
 _INT64_DIGITS = 19

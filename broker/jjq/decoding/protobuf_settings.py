@@ -16,7 +16,7 @@ from jjq.pipe_settings import Decoding
 lazy from jjq.decoding.declared import NewFieldMode
 lazy from jjq.decoding.protobuf_format import MessageReader
 lazy from jjq.decoding.protobuf_history import FieldHistory
-lazy from jjq.decoding.protobuf_schemas import from_text
+lazy from jjq.decoding.protobuf_schemas import from_file, from_text
 
 _IMPORTS = Hint(*(f"give the folders of its imports in {way}" for way in ("proto_path", "--proto-path", "proto_path")))
 
@@ -34,8 +34,6 @@ def with_proto_content(settings: dict[str, Any]) -> dict[str, Any]:
         require_extra("protobuf")
     try:
         if is_source:
-            from jjq.decoding.protobuf_schemas import from_file
-
             folders = [folders] if isinstance(folders, str | os.PathLike) else folders
             return settings | {"proto": from_file(Path(os.fsdecode(proto)), list(map(Path, folders))).to_text()}
         data = proto if isinstance(proto, bytes) else Path(proto).read_bytes()

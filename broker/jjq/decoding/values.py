@@ -11,7 +11,7 @@ from typing import Any
 import pyarrow as pa
 
 from jjq.base.checks import short_repr
-from jjq.base.clock import EARLIEST_US, LATEST_US
+from jjq.base.clock import EARLIEST_US, EPOCH, LATEST_US
 from jjq.columns.coercion import decimal_rescaler
 from jjq.columns.iso_times import midnight_date, parse_iso
 from jjq.columns.json_values import BOOLEANS, NON_FINITE, decode_base64, fit_json_value
@@ -28,7 +28,6 @@ _DOUBLE_DIGITS = 17
 _SAFE_EXPONENT = 300
 MICROSECONDS = {"s": Decimal(1_000_000), "ms": Decimal(1000), "us": Decimal(1), "ns": Decimal("0.001")}
 _EXTRA_DIGITS = re.compile(r"(?<=\.\d{6})\d+")
-_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND = timedelta(microseconds=1)
 
 
@@ -223,7 +222,7 @@ class Converters:
                 if self.zone is None:
                     raise UnfitValue(f"{value} has a time zone, but the column has local times and no zone is declared")
                 moment = moment.astimezone(self.zone).replace(tzinfo=UTC)
-            if not EARLIEST_US <= (count := (moment - _EPOCH) // _MICROSECOND) <= LATEST_US:
+            if not EARLIEST_US <= (count := (moment - EPOCH) // _MICROSECOND) <= LATEST_US:
                 raise UnfitValue(f"{value} is outside the years 1 to 9999")
             return count
 

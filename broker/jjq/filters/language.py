@@ -48,7 +48,7 @@ def assume_utc(sql: str, fields: Fields) -> str:
 
 def _import_parser() -> ModuleType:
     try:
-        import jjq.filters.parser as parser
+        import jjq.filters.parser as parser  # noqa: PLC0415
     except ModuleNotFoundError as error:
         raise InvalidArgument(
             "where needs the `filters` extra in the process that opens the store or corrects rows, or on Spark's driver; "

@@ -42,7 +42,7 @@ def _can_hash_in_bulk(keys: pa.Array) -> bool:
 def _hash_batch(keys: pa.Array) -> bytes:
     if _can_hash_in_bulk(keys):
         with late_import():
-            from jjq.format import bulk_hashes
+            from jjq.format import bulk_hashes  # noqa: PLC0415
 
         if (hashes := bulk_hashes.hash_short_keys(keys)) is not None:
             return hashes

@@ -24,7 +24,7 @@ _FEATURES = {"timestampNtz", "columnMapping", "deletionVectors", "v2Checkpoint",
 def require_deltalake() -> Any:
     try:
         with late_import():
-            import deltalake
+            import deltalake  # noqa: PLC0415
     except ModuleNotFoundError as error:
         raise InvalidArgument(f"a Delta table needs the `delta` extra; {install_advice('delta')}") from error
     return deltalake

@@ -14,7 +14,7 @@ def open_parquet(file: Any, int96_unit: str = "us") -> Any:
     INT96 timestamps default to microseconds, because nanoseconds overflow outside the years 1677 to 2262.
     """
     with late_import():
-        from pyarrow import parquet
+        from pyarrow import parquet  # noqa: PLC0415
 
     return parquet.ParquetFile(file, pre_buffer=False, buffer_size=1 << 20, coerce_int96_timestamp_unit=int96_unit)
 

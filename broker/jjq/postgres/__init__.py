@@ -2,7 +2,7 @@
 
 from importlib.util import find_spec
 
-from jjq.errors import InvalidArgument
+from jjq.base.extras import MissingExtra, install_advice
 
 if not (find_spec("psycopg") and find_spec("psycopg_pool")):
-    raise InvalidArgument("a PostgreSQL URL needs the `postgres` extra; run `pip install 'psycopg[binary,pool]'`")
+    raise MissingExtra(f"a PostgreSQL URL needs the `postgres` extra; {install_advice('postgres')}")

@@ -23,9 +23,9 @@ def serve_metrics(host: str, port: int) -> Iterator[str]:
     """Serve this process's metrics, which name no topic, without TLS or tokens. Yields their URL."""
     check_int(port, "--metrics-port", 0, 65535)
     try:
-        from prometheus_client import CollectorRegistry, start_http_server
+        from prometheus_client import CollectorRegistry, start_http_server  # noqa: PLC0415
 
-        from jjq.server.process_metrics import ProcessMetrics
+        from jjq.server.process_metrics import ProcessMetrics  # noqa: PLC0415
     except ModuleNotFoundError as error:
         raise InvalidArgument("--metrics-port needs prometheus-client; run `pip install prometheus-client`") from error
     registry = CollectorRegistry()

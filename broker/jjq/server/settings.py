@@ -6,10 +6,11 @@ import os
 import re
 import socket
 import tomllib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from types import NoneType
+from typing import Any, get_args
 
 from jjq.base.checks import MAX_INT, check_int, check_number, parse_size, reject_tilde, short_repr
 from jjq.base.clock import parse_duration
@@ -187,6 +188,16 @@ def is_size(name: str) -> bool:
     return name.endswith(("_bytes", "_bytes_per_s"))
 
 
+def value_type(name: str) -> Any:
+    """Return the type of a setting's values other than None."""
+    declared_type = FIELDS[name].type
+    match get_args(declared_type):
+        case (inner_type, alternative) if alternative is NoneType:
+            return inner_type
+        case _:
+            return declared_type
+
+
 def tokens_in(store: Path) -> Path:
     """Return the default token file of a store."""
     return store / layout.TOKENS
@@ -247,13 +258,12 @@ def _spelling_hint(name: str, prefix: str = "") -> str:
 
 def parse(name: str, value: Any, where: str) -> Any:
     """Parse a setting from text or a TOML value. Errors name the source `where`."""
-    type_name = str(FIELDS[name].type)
-    is_optional = type_name.endswith(" | None")
+    is_optional = NoneType in get_args(FIELDS[name].type)
     if is_optional and (value is None or value == "none"):
         return None
-    type_name = type_name.removesuffix(" | None")
+    parse_value = _parse_size if is_size(name) else _PARSERS[value_type(name)]
     try:
-        return _PARSERS["size" if is_size(name) else type_name](value)
+        return parse_value(value)
     except InvalidArgument as error:
         raise InvalidArgument(f"{where}: {error.message}") from error
 
@@ -311,13 +321,12 @@ def _parse_texts(value: Any) -> tuple[str, ...]:
     return tuple(_parse_text(element) for element in value)
 
 
-_PARSERS = {
-    "Path": _parse_path,
-    "Path | str": _parse_store,
-    "str": _parse_text,
-    "bool": _parse_flag,
-    "int": _parse_integer,
-    "size": _parse_size,
-    "float": _parse_number,
-    "tuple[str, ...]": _parse_texts,
+_PARSERS: dict[Any, Callable[[Any], Any]] = {
+    Path: _parse_path,
+    Path | str: _parse_store,
+    str: _parse_text,
+    bool: _parse_flag,
+    int: _parse_integer,
+    float: _parse_number,
+    tuple[str, ...]: _parse_texts,
 }

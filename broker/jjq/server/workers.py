@@ -14,7 +14,7 @@ LARGE_WRITE_BYTES = 128 << 10  # a shared store may upload such a batch, once it
 
 def new_loop() -> asyncio.AbstractEventLoop:
     try:
-        import uvloop
+        import uvloop  # noqa: PLC0415
     except ImportError:  # not in the core install, nor on every platform
         return asyncio.new_event_loop()
     return uvloop.new_event_loop()

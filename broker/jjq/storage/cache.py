@@ -8,7 +8,6 @@ When a window runs low, a background thread prefetches the next one.
 import contextlib
 import os
 import threading
-import time
 import weakref
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Sequence
@@ -19,6 +18,7 @@ from typing import Any, cast
 import pyarrow as pa
 
 from jjq.base.checks import counted, short_repr
+from jjq.base.clock import monotonic
 from jjq.base.environment import process_settings
 from jjq.config import HOT_BYTES
 from jjq.errors import InvalidArgument, JjqError
@@ -49,7 +49,7 @@ class _SegmentEntry:
     partition: int
     segment: Segment
     file: SealedReader | StreamReader | None = None
-    used_at: float = field(default_factory=time.monotonic)
+    used_at: float = field(default_factory=monotonic)
     pinned_by: weakref.WeakSet[SegmentPins] = field(default_factory=weakref.WeakSet)
 
     def size(self) -> int:
@@ -172,7 +172,7 @@ class HotStore:
             entry = self._entries.get(segment.uuid)
             if entry is not None and entry.file is not None:
                 self._entries.move_to_end(segment.uuid)
-                entry.used_at = time.monotonic()
+                entry.used_at = monotonic()
                 return cast(File, entry.file), False
         file = open_file()
         with self._mutex:
@@ -242,7 +242,7 @@ class HotStore:
         if self._closed:
             self.decoded.forget()
             return
-        used_since = time.monotonic() - _IN_USE_S
+        used_since = monotonic() - _IN_USE_S
         with self._mutex:
             fetched_bytes = sum(
                 entry.file.mapped_bytes

@@ -6,13 +6,13 @@ Maintenance copies those of some columns into the catalog. Text and binary value
 import contextlib
 import functools
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from datetime import date, datetime
 from decimal import Decimal
 from typing import Any
 
 import pyarrow as pa
 
 from jjq.base.background import map_concurrently
+from jjq.base.clock import REAL_CLASSES
 from jjq.catalog.rows import Driver
 from jjq.columns.schema import SYSTEM_COLUMNS
 from jjq.format import fields
@@ -26,8 +26,8 @@ FOOTERS_AT_ONCE = 16
 _MAX_CACHED_BOUNDS = 1 << 14  # statistics in memory, a few hundred bytes each
 # The types that are copied, in order of preference, and how their text is parsed.
 _PARSERS: tuple[tuple[Callable[[pa.DataType], bool], Callable[[str], Any]], ...] = (
-    (pa.types.is_timestamp, datetime.fromisoformat),
-    (pa.types.is_date32, date.fromisoformat),
+    (pa.types.is_timestamp, REAL_CLASSES.datetime.fromisoformat),
+    (pa.types.is_date32, REAL_CLASSES.date.fromisoformat),
     (pa.types.is_integer, int),
     (pa.types.is_decimal128, Decimal),
     (pa.types.is_floating, float),

@@ -897,10 +897,10 @@ class Store(AsyncClosing, HidesInternals):
     def _create_delta_exporter(self, name: str, **arguments: Any) -> Exporter:
         """Creates a topic's exporter. The optional Delta libraries are imported only now."""
         with late_import():
-            from jjq.loading.delta import require_deltalake
+            from jjq.loading.delta import require_deltalake  # noqa: PLC0415
 
             require_deltalake()
-            from jjq.store.delta.export import Exporter
+            from jjq.store.delta.export import Exporter  # noqa: PLC0415
 
         return Exporter(lambda: self.topic(name), self.backend.jobs(), **arguments)
 

@@ -8,7 +8,7 @@ import contextlib
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from typing import Any, cast
 
 from pyspark.sql.datasource import InputPartition
@@ -16,6 +16,7 @@ from pyspark.sql.types import IntegerType, StructField, StructType
 
 from jjq import DamagedSegment, DataLoss, ReadPoint, Slice, Topic, TopicDeleted
 from jjq.access.read_point import last_emptied, last_redacted
+from jjq.base.clock import EPOCH
 from jjq.base.names import is_hidden
 from jjq.config import has_bases
 from jjq.history.stretches import StreamPosition, TopicPositions
@@ -39,7 +40,6 @@ from pyspark_jjq.read.rows import RowFormat
 from pyspark_jjq.session_tables import options_for_read, warn_about_read
 from pyspark_jjq.stores import TopicView, fetch_views, open_store, pinned_topic, view_of, with_retries
 
-_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _NO_COLUMNS = StructType().json()
 _SMALL_BYTES = 4 << 20
 _SMALL_ROWS = 200_000
@@ -278,7 +278,7 @@ def _absolute_time(options: SourceOptions, boundary: Boundary | None) -> Instant
     if is_absolute:
         return None
     try:
-        return Instant((_EPOCH + timedelta(microseconds=boundary.at_us(now_us))).isoformat())
+        return Instant((EPOCH + timedelta(microseconds=boundary.at_us(now_us))).isoformat())
     except OverflowError:  # the time is before or after all records
         return None
 

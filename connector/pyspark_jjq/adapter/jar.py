@@ -240,8 +240,6 @@ def _process_directory() -> Path:
 
 
 if __name__ == "__main__":  # run by `jjq spark-jar FILE`
-    from jjq import JjqError
-
     try:
         write_jar(Path(sys.argv[1]))
     except JjqError as failure:

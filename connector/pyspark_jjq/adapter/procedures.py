@@ -3,17 +3,17 @@
 import json
 import time
 from collections.abc import Callable
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from typing import Any
 
 from jjq import InvalidArgument, Store, Topic, TopicNotFound
+from jjq.base.clock import EPOCH
 from pyspark_jjq.adapter.history import list_history
 from pyspark_jjq.adapter.messages import CatalogRequest, ProcedureRequest
 from pyspark_jjq.adapter.names import CHANGES, is_changes, store_of, topic_of
 from pyspark_jjq.adapter.properties import PROVIDER, properties_of
 from pyspark_jjq.write.partition_columns import PARTITIONED_BY, partition_columns
 
-_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _BUSY_S = 60.0  # how long maintenance waits for that of another process
 
 
@@ -72,7 +72,7 @@ def _describe(_: Store, topic: Topic) -> dict[str, Any]:
 
 def _restore(store: Store, topic: Topic, version: int | None = None, time_us: int | None = None) -> None:
     # As in TIMESTAMP AS OF, a write at exactly that time stays.
-    restore_time = None if time_us is None else _EPOCH + timedelta(microseconds=time_us)
+    restore_time = None if time_us is None else EPOCH + timedelta(microseconds=time_us)
     store.restore_topic(topic.name, restore_time, version=version)
 
 

@@ -2,7 +2,8 @@
 
 from collections.abc import Mapping
 from dataclasses import fields
-from typing import Any
+from types import NoneType, UnionType
+from typing import Any, get_args, get_origin
 
 from jjq import InvalidArgument, Topic, TopicConfig
 from jjq.base.suggestions import did_you_mean
@@ -21,9 +22,9 @@ _OMITTED_SETTINGS = ("ephemeral", "max_records", "when_full", "boot_id", "kafka_
 # Names that would seem to take effect, or would store a credential, if they were accepted as a user's own.
 _RESERVED_NAMES = (*_OMITTED_SETTINGS, *CONNECTION_OPTIONS, "topic")
 _KEY_SYNONYMS = ("primarykey", "primarykeys", "keycolumn", "keycolumns", "uniquekey", "pk")
-# The annotation of each setting. Durations are stored in microseconds, but given as text with a unit.
-_SETTING_TYPES = {"partitions": "int"} | {
-    field.name.removesuffix("_us"): "str | None" if field.name.endswith("_us") else str(field.type)
+# The type of each setting. Durations are stored in microseconds, but given as text with a unit.
+_SETTING_TYPES: dict[str, Any] = {"partitions": int} | {
+    field.name.removesuffix("_us"): str | None if field.name.endswith("_us") else field.type
     for field in fields(TopicConfig)
     if field.name not in (*_OMITTED_SETTINGS, "replaced_history_us")  # `history` sets that field
 }
@@ -80,14 +81,16 @@ def _normalize_name(name: str) -> str:
     return "".join(filter(str.isalnum, name.lower()))
 
 
-def _parse_value(text: str, annotation: str) -> Any:
-    if "tuple" in annotation and not ("bool" in annotation and text.lower() in ("true", "false")):
+def _parse_value(text: str, setting_type: Any) -> Any:
+    alternatives = get_args(setting_type) if isinstance(setting_type, UnionType) else (setting_type,)
+    classes = {get_origin(alternative) or alternative for alternative in alternatives}
+    if tuple in classes and not (bool in classes and text.lower() in ("true", "false")):
         return [element.strip() for element in text.split(",")]
-    if "bool" in annotation:
+    if bool in classes:
         return {"true": True, "false": False}.get(text.lower(), text)
-    if "None" in annotation and text.lower() == "none":
+    if NoneType in classes and text.lower() == "none":
         return None
-    return parse_long(text) if "int" in annotation and parse_long(text) is not None else text
+    return parse_long(text) if int in classes and parse_long(text) is not None else text
 
 
 def properties_of(topic: Topic) -> dict[str, str]:

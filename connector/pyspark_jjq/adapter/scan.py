@@ -3,13 +3,14 @@
 import copy
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from typing import cast
 
 import pyarrow as pa
 from pyspark.sql.datasource import InputPartition
 
 from jjq import InvalidArgument, PartitionOffsets, Slice, Topic
+from jjq.base.clock import EPOCH
 from jjq.config import has_bases
 from jjq.filters.predicates import Compare, Predicate
 from jjq.filters.pruning import Filter
@@ -42,7 +43,6 @@ from pyspark_jjq.stores import TopicView, pinned_topic, view_of, with_retries
 
 EndPositions = Sequence[Sequence[int]]  # the end offset and lineage of each partition
 
-_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _GUESSED_BYTES = 20  # of a value whose length varies
 _MAX_SIZED_TOPICS = 8  # the estimate samples each
 EMPTY_TASK = InputPartition(None)  # only keeps the numbers of the other tasks
@@ -310,6 +310,6 @@ def _value_width(kind: pa.DataType) -> float:
 def _end_time(as_of_us: int) -> datetime:
     """The exclusive end of the records that exist at a time."""
     try:
-        return _EPOCH + timedelta(microseconds=as_of_us + 1)
+        return EPOCH + timedelta(microseconds=as_of_us + 1)
     except OverflowError:
         raise InvalidArgument("TIMESTAMP AS OF must be in the years 1 to 9999") from None

@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 from pyspark_jjq.adapter.release import JAR_RELEASE_VARIABLE, UNNAMED_RELEASE
+lazy from pyspark_jjq.host.processes import run_host
 
 
 def _has_pyspark(version: str) -> bool:
@@ -25,10 +26,7 @@ def main(jar_release: str, spark_version: str, spark_path: str) -> None:
     os.environ[JAR_RELEASE_VARIABLE] = UNNAMED_RELEASE if jar_release.isdecimal() else jar_release
     if not _has_pyspark(spark_version):  # Spark's own copy is a zip file, which Python compiles at every start
         sys.path[:0] = filter(None, spark_path.split(os.pathsep))
-
-    from pyspark_jjq.host.processes import run_host
-
-    run_host()
+    run_host()  # imports PySpark
 
 
 if __name__ == "__main__":

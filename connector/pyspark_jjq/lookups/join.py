@@ -6,15 +6,15 @@ Spark imports this module on every data source lookup, so other imports are insi
 from collections.abc import Mapping, Sequence
 from typing import Unpack
 
-lazy from pyspark.sql import DataFrame, functions
+from pyspark.sql import DataFrame, functions
 
+from jjq import InvalidArgument
+from pyspark_jjq.lookups import arguments, key_columns, udfs
+from pyspark_jjq.lookups.matcher import IS_FOUND, Matcher, value_name
+from pyspark_jjq.lookups.table import TableAddress
 from pyspark_jjq.minimum_spark import require_spark_4
+from pyspark_jjq.options.keywords import ConnectionKeywords
 from pyspark_jjq.registration import is_remote
-lazy from jjq import InvalidArgument
-lazy from pyspark_jjq.lookups import arguments, key_columns, udfs
-lazy from pyspark_jjq.lookups.matcher import IS_FOUND, Matcher, value_name
-lazy from pyspark_jjq.lookups.table import TableAddress
-lazy from pyspark_jjq.options.keywords import ConnectionKeywords
 
 _LEFT_JOINS = ("left", "leftouter", "left_outer")
 _MATCH = "_jjq_match"  # the temporary column with the table's row

@@ -3,9 +3,10 @@
 import itertools
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 
 from jjq import InvalidArgument, Slice, Topic
+from jjq.base.clock import EPOCH
 from jjq.history.stretches import StreamPosition, Stretch, TopicPositions
 from jjq.model import LogPosition
 from jjq.scans.feed_commits import (
@@ -25,7 +26,6 @@ from pyspark_jjq.options.boundaries import LATEST, Instant, Version
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.stores import TopicView, pinned_topic
 
-_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 # The range of a datetime, in microseconds since 1970.
 _FIRST_US = -62_135_596_800_000_000
 LAST_US = 253_402_300_799_999_999
@@ -45,7 +45,7 @@ class RoutedView(TopicView):
 
 
 def time_of(us: int) -> datetime:
-    return _EPOCH + timedelta(microseconds=max(_FIRST_US, min(us, LAST_US)))
+    return EPOCH + timedelta(microseconds=max(_FIRST_US, min(us, LAST_US)))
 
 
 def at_version(options: SourceOptions, version: Version, view: TopicView) -> dict[int, int] | str:

@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Collection
 
 from jjq import JjqError
+from jjq.base.clock import monotonic
 from pyspark_jjq.stores import TopicView, polled_store
 
 FIRST_PAUSE_S = 0.01  # pauses start short and double, so that processAllAvailable returns soon after a micro-batch
@@ -21,7 +22,7 @@ _POLL_SHARE = 10  # polls may take a tenth of the time
 class IdleWait:
     """The pause between two polls that find nothing. Not thread-safe."""
 
-    def __init__(self, path: str, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, path: str, clock: Callable[[], float] = monotonic) -> None:
         self._path = path
         self._clock = clock
         self._end_offsets: list[tuple[str, int, int]] = []

@@ -1,9 +1,9 @@
 """Admission control: when a micro-batch starts and how much of the backlog it takes."""
 
 import functools
-import time
 from collections.abc import Callable, Mapping, Sequence
 
+from jjq.base.clock import monotonic
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.options.values import LONG_MAX
 from pyspark_jjq.read.planning import divide_bytes, divide_rows, equal_fractions
@@ -19,7 +19,7 @@ class TriggerLimits:
     The only state is the time of the last micro-batch and a round-robin counter. Neither needs to survive a restart.
     """
 
-    def __init__(self, options: SourceOptions, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, options: SourceOptions, clock: Callable[[], float] = monotonic) -> None:
         self._max_rows = options.max_offsets_per_trigger
         self._max_bytes = options.max_bytes_per_trigger
         self._min_rows = options.min_offsets_per_trigger

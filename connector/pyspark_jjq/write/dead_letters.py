@@ -11,6 +11,7 @@ import pyarrow as pa
 from jjq import Forbidden, InvalidArgument, RecordTooLarge, SchemaMismatch, Store, Topic, TopicExists
 from jjq.access.objects import HEADER as OBJECT_HEADER
 from jjq.api.produce.checking_stage import CheckingStage
+from jjq.base.clock import EPOCH
 from jjq.columns.headers import headers_array
 from jjq.columns.json_values import json_text, jsonable
 from jjq.columns.records import python_value
@@ -22,7 +23,6 @@ from pyspark_jjq.stores import find_topic, with_retries
 from pyspark_jjq.write.destination import Destination, Staging
 
 _HEADER_PREFIX = "jjq-dead-"
-_EPOCH = datetime.fromtimestamp(0, UTC)
 _TRUNCATED_BYTES = 64 << 10  # of a dead letter that is too large
 _RECORD_OVERHEAD_BYTES = 64  # a generous allowance for offsets, of which each header has more
 _HEADER_OVERHEAD_BYTES = 16
@@ -242,7 +242,7 @@ def _to_bytes(value: str | bytes | None) -> bytes | None:
 def _record_time(scalar: pa.Scalar) -> datetime:
     """Return a row's record time, or the current time if it has no usable one."""
     value = python_value(scalar)
-    if isinstance(value, datetime) and value >= _EPOCH:
+    if isinstance(value, datetime) and value >= EPOCH:
         return value
     return datetime.now(UTC)
 

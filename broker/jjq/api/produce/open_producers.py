@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any
 lazy from multiprocessing import parent_process, util
 
-import pyarrow as pa
+lazy import pyarrow as pa
 
 from jjq.base.checks import counted, live_members
 from jjq.base.forks import register_at_fork
@@ -65,9 +65,8 @@ def close_at_exit() -> None:
         return
     atexit.register(_write_at_exit, flush_all)
     # multiprocessing children do not run atexit handlers.
-    if "multiprocessing" in sys.modules:
-        if parent_process() is not None:
-            util.Finalize(None, _write_at_exit, [close_all], exitpriority=0)
+    if "multiprocessing" in sys.modules and parent_process() is not None:
+        util.Finalize(None, _write_at_exit, [close_all], exitpriority=0)
     _has_exit_handlers = True
 
 

@@ -1,6 +1,5 @@
 """The store's side of a dispatch: what to lease for the waiting receives, and which records they then get."""
 
-import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol, cast
@@ -53,7 +52,7 @@ class Receive:
     max_records: int
     max_bytes: int
     wake: Callable[[], object]
-    began_at: float = field(default_factory=time.monotonic)
+    began_at: float = field(default_factory=monotonic)
     collect_s: float | None = None  # its records are released if the caller has not collected them after this time
     is_reclaimed: bool = False  # its records were released for that reason
     is_done: bool = False

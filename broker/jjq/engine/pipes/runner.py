@@ -11,8 +11,8 @@ from collections.abc import Callable, Sequence
 import pyarrow as pa
 
 from jjq.base.backoff import Backoff
+from jjq.base.extras import MissingExtra
 from jjq.catalog.pipes import BLOCKED, MAY_SKIP, PipeCatalog, PipeConflict, PipeRow
-from jjq.decoding.extras import MissingExtra
 from jjq.decoding.registry import SchemaPending
 from jjq.decoding.values import reason_of
 from jjq.engine.pipes import rebuild

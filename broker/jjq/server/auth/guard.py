@@ -4,11 +4,11 @@ import functools
 import logging
 import re
 import threading
-import time
 from collections.abc import Callable
 from typing import Any, NoReturn
 
 from jjq.base.checks import counted
+from jjq.base.clock import monotonic
 from jjq.base.patterns import compile_glob
 from jjq.errors import (
     Forbidden,
@@ -277,7 +277,7 @@ class Guard:
         settings: ServerSettings,
         tokens: TokenFile | None = None,
         *,
-        clock: Callable[[], float] = time.monotonic,
+        clock: Callable[[], float] = monotonic,
         now: Callable[[], int] | None = None,
     ) -> None:
         """Load the token file. Raises InvalidArgument if it is malformed, and StoreError if it is unreadable.

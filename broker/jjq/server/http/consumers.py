@@ -2,13 +2,13 @@
 
 import contextlib
 import threading
-import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 from jjq.api.consume.channel import MAX_IN_FLIGHT
 from jjq.base.checks import counted
+from jjq.base.clock import monotonic
 from jjq.errors import DeliveryExpired, JjqError, TooManyRequests
 from jjq.server.operations.deliveries import DeliveryTracker
 from jjq.store import Store
@@ -23,7 +23,7 @@ class HttpConsumer:
 
     key: tuple[str, str, str]
     tracker: DeliveryTracker
-    used_at: float = field(default_factory=time.monotonic)
+    used_at: float = field(default_factory=monotonic)
     waiting_polls: int = 0  # long polls in progress
 
 
@@ -41,7 +41,7 @@ class HttpConsumers:
     def get(self, topic: str, channel: str, name: str, max_in_flight: int | None) -> HttpConsumer:
         """Return the named consumer of a channel, creating it if needed. Idle consumers are closed first."""
         key = (topic, channel, name)
-        cutoff = time.monotonic() - _IDLE_S
+        cutoff = monotonic() - _IDLE_S
         for candidate in list(self._consumers.values()):
             is_idle = candidate.used_at < cutoff and not candidate.waiting_polls and not candidate.tracker.prune()
             if is_idle:
@@ -49,7 +49,7 @@ class HttpConsumers:
         with self._mutex:
             consumer = self._consumers.get(key)
             if consumer is not None:
-                consumer.used_at = time.monotonic()
+                consumer.used_at = monotonic()
                 return consumer
             if len(self._consumers) >= _MAX_CONSUMERS:
                 raise TooManyRequests(
@@ -74,7 +74,7 @@ class HttpConsumers:
         settled_count = 0
         for consumer in list(self._consumers.values()):
             if consumer.key[:2] == (topic, channel) and (own_ids := [name for name in ids if name in consumer.tracker]):
-                consumer.used_at = time.monotonic()
+                consumer.used_at = monotonic()
                 settled_count += len(own_ids) - len(consumer.tracker.settle(action, own_ids, **options))
         if settled_count < len(ids):
             raise DeliveryExpired(

@@ -43,7 +43,7 @@ def parse_options(body: bytes) -> ClientOptions:
         value = request.get(field.name)
         kind = type(getattr(ClientOptions(), field.name))
         if value is not None and type(value) is not kind:
-            raise ProtocolError("E_BAD_BODY", f"{name} must be of type {field.type}, not {short_repr(value)}")
+            raise ProtocolError("E_BAD_BODY", f"{name} must be of type {kind.__name__}, not {short_repr(value)}")
         if not value:
             continue
         if name in _RANGES and (name, value) != ("heartbeat_interval", -1):

@@ -175,7 +175,7 @@ class DeltaLocation:
         pyarrow has no conditional write, so this uses `obstore`, which takes the same options as `deltalake`.
         """
         try:
-            from obstore import exceptions, store
+            from obstore import exceptions, store  # noqa: PLC0415
         except ImportError:
             raise InvalidArgument(
                 f'updating {self.name} needs the package obstore; in a checkout, run pip install ".[delta]"'

@@ -39,7 +39,7 @@ def _missing_duckdb_error() -> InvalidArgument:
 def require_duckdb() -> Any:
     """Imports DuckDB. Raises InvalidArgument if it is missing or too old."""
     try:
-        import duckdb
+        import duckdb  # noqa: PLC0415
     except ModuleNotFoundError as error:
         raise _missing_duckdb_error() from error
     major_version = int(duckdb.__version__.partition(".")[0])

@@ -78,7 +78,7 @@ def preload(*kinds: str) -> None:
     """
     _silence_grpc()
     with late_import():
-        for name in (*_EVERY_STORE, *(name for kind in kinds or _PRELOADED for name in _PRELOADED[kind])):
+        for name in (*_EVERY_STORE, *(*_PRELOADED[kind] for kind in kinds or _PRELOADED)):
             with contextlib.suppress(ImportError):
                 importlib.import_module(name)
 

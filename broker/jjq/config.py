@@ -39,7 +39,7 @@ _TABLE = "upgrade jjq (sequence_by or history): "  # refused by 0.1.0 to 0.3.0
 _MAPPINGS = ("kafka_settings", "properties")
 _MAX_COMMENT_BYTES = 64 << 10  # every refresh of a topic reads them
 
-Duration = timedelta | str | int | float | None
+type Duration = timedelta | str | int | float | None
 
 
 @loads_older_pickles

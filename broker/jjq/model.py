@@ -6,7 +6,7 @@ import json
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple
 
 import pyarrow as pa
 
@@ -99,9 +99,6 @@ class Positions(Sequence[Position]):
         return self._each
 
 
-Instance = TypeVar("Instance")
-
-
 class Record(NamedTuple):
     """One record as a consumer gets it.
 
@@ -117,7 +114,7 @@ class Record(NamedTuple):
     headers: list[tuple[str, bytes | None]] | None
     value: Any
 
-    def to(self, kind: type[Instance], *, pushed_as: Literal["object", "dict"] | None = None) -> Instance:
+    def to[Instance](self, kind: type[Instance], *, pushed_as: Literal["object", "dict"] | None = None) -> Instance:
         """Rebuilds a dataclass, pydantic model, named tuple or typed dict from the columns. Raises SchemaMismatch.
 
         A field takes its default if its column is missing, or is null although its type does not allow None.
@@ -345,7 +342,7 @@ class TablePart(NamedTuple):
 NOW = -1  # as the end of a `TablePart`
 
 
-ValueList = Mapping[str, Sequence[Any]]  # the values after an IN, by their kind; see `filters.value_lists`
+type ValueList = Mapping[str, Sequence[Any]]  # the values after an IN, by their kind; see `filters.value_lists`
 
 
 @dataclass(frozen=True)

@@ -11,7 +11,7 @@ _REPAIR = "`jjq repair`"
 RUN_REPAIR = f"Run {_REPAIR}"
 RESTORE_OR_REPAIR = f"Restore it from a backup, or run {_REPAIR}, which gives up records that no other file has"
 COPY_LOSES = "a copy loses offsets and large objects, and a table its history (docs/guides/operations.md, copy a topic)"
-Progress = Callable[[int, int, str], None]  # bytes done, total bytes, current topic or step
+type Progress = Callable[[int, int, str], None]  # bytes done, total bytes, current topic or step
 
 
 def no_progress(done: int, total: int, what: str) -> None:

@@ -10,10 +10,10 @@ from jjq.base.clock import guess_instant, parse_instant, to_us
 from jjq.errors import InvalidArgument, OffsetOutOfRange
 from jjq.model import PartitionOffsets
 
-Time = datetime | str  # an aware datetime, ISO-8601 with a zone, or text such as `-10 minutes`
+type Time = datetime | str  # an aware datetime, ISO-8601 with a zone, or text such as `-10 minutes`
 # An offset, `-N` for the last records, `earliest`, `latest` or a time: either for all partitions, or by partition.
 # A mapping's values are checked only when it is used, because mypy infers `object` for a mix of offsets and words.
-ReadPosition = int | Time | Mapping[int, object]
+type ReadPosition = int | Time | Mapping[int, object]
 
 
 class Edge(Enum):
@@ -35,7 +35,7 @@ class At:
     us: int
 
 
-ParsedPosition = Edge | Last | At | int
+type ParsedPosition = Edge | Last | At | int
 _WORDS = {"earliest": Edge.EARLIEST, "beginning": Edge.EARLIEST, "latest": Edge.LATEST, "end": Edge.LATEST}
 _HELP = (
     "use an offset (0, 1, ...), a negative number for the last records, 'earliest', 'latest', "

@@ -17,7 +17,7 @@ _WITHOUT_EVOLUTION = "jjq-merge-without-evolution"
 _TAG_ATTRIBUTE = "_jjq_tag"
 _install_lock = threading.Lock()
 
-_Method = Callable[..., Any]
+type _Method = Callable[..., Any]
 
 
 def asks_for_evolution(job_tags: str | None) -> bool | None:

@@ -10,7 +10,7 @@ from jjq.filters import columns as filter_columns
 from jjq.filters.predicates import Column
 from pyspark_jjq import versions
 
-Fields = Mapping[str, StructField]
+type Fields = Mapping[str, StructField]
 
 
 class ArrowFields(Mapping[str, pa.Field]):

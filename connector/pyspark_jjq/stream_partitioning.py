@@ -21,7 +21,7 @@ _FORMAT_NAMES = ("jjq", "jjq_python", "jjq.defaultsource")
 _STATE_ATTRIBUTE = "_jjq_state"
 _install_lock = threading.Lock()
 
-_Method = Callable[..., Any]
+type _Method = Callable[..., Any]
 
 
 @dataclass

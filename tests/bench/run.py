@@ -12,11 +12,8 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
-from typing import TypeVar
 
 from jjq.system.platform import file_system
-
-Figure = TypeVar("Figure")
 
 CACHE = Path.home() / ".cache" / "jjq-bench"
 _SPEED_OPTIONS = ("optimizations", "lto", "bolt", "jit", "tail-call", "shared", "gil", "pydebug")
@@ -57,7 +54,7 @@ class Run:
         finally:
             remove(path)
 
-    def interleave(self, sides: Mapping[str, Callable[[], Figure]], rounds: int = 7) -> dict[str, list[Figure]]:
+    def interleave[Figure](self, sides: Mapping[str, Callable[[], Figure]], rounds: int = 7) -> dict[str, list[Figure]]:
         """Return results by side and round. The sides alternate so that background load affects them equally.
 
         Each side has one warm-up run, except in quick mode. Only the first side is profiled.

@@ -11,15 +11,13 @@ import urllib.request
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import jjq
 from jjq.server.run import Broker
 from jjq.server.settings import load
 from tests.histories.history import Call, Read
 from tests.histories.rows import columns_of, record_of
-
-C = TypeVar("C", bound=Call)
 
 TOPIC = "t"
 DISCONNECTED = "disconnected"
@@ -119,7 +117,7 @@ class Client:
             raise Refused(body["code"], body["message"]) from None
 
     @contextlib.contextmanager
-    def recording(self, call: C) -> Iterator[C]:
+    def recording[C: Call](self, call: C) -> Iterator[C]:
         """Times a call, and records its error instead of raising it."""
         call.begin()
         self.current = call

@@ -21,8 +21,8 @@ from jjq.model import Record
 HEADER = "jjq-object"
 CHUNK_BYTES = 1 << 20
 _REFERENCE = re.compile(r"sha256:([0-9a-f]{64})")
-HeaderPairs = list[tuple[str, bytes | None]]
-ObjectSource = str | os.PathLike[str] | bytes | IO[bytes]
+type HeaderPairs = list[tuple[str, bytes | None]]
+type ObjectSource = str | os.PathLike[str] | bytes | IO[bytes]
 
 
 class ObjectRecord(NamedTuple):

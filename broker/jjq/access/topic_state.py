@@ -23,8 +23,8 @@ from jjq.format.codec import crc32c
 from jjq.format.kafka_routing import forbids_hashing
 from jjq.model import Slice, TopicRow, check_name_is_current
 
-Headers = Mapping[str, bytes | str | None] | Sequence[tuple[str, bytes | str | None]] | None
-Timestamp = datetime | int | None
+type Headers = Mapping[str, bytes | str | None] | Sequence[tuple[str, bytes | str | None]] | None
+type Timestamp = datetime | int | None
 
 DELAY_LIMIT_AGE_S = 1.0  # how long delayed pushes trust the retention that their handle has read
 

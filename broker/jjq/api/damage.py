@@ -20,7 +20,7 @@ from jjq.errors import (
 
 # These mean that the process lacks resources, not that a file is damaged.
 _RESOURCE_ERRORS = frozenset((errno.EMFILE, errno.ENFILE, errno.ENOMEM))
-DamageReports = list[dict[str, Any]]
+type DamageReports = list[dict[str, Any]]
 
 
 def describe_existing[Item: Topic | Subscriber | Channel, Description](

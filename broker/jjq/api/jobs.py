@@ -9,8 +9,8 @@ from jjq.errors import Forbidden, JjqError, StoreReadOnly, TopicDeleted
 
 _log = logging.getLogger("jjq.topic")
 
-JobStats = dict[str, Any]  # an entry of `stats()["jobs"]`; docs/reference/job-status.md lists its keys
-ReaderStats = dict[str, Any]  # an entry of `stats()["readers"]`, which the same page describes
+type JobStats = dict[str, Any]  # an entry of `stats()["jobs"]`; docs/reference/job-status.md lists its keys
+type ReaderStats = dict[str, Any]  # an entry of `stats()["readers"]`, which the same page describes
 
 
 class ExportRun(NamedTuple):

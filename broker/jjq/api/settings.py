@@ -10,8 +10,8 @@ from typing import Any, TypedDict
 
 from jjq.api.produce.accumulator import PushFuture
 
-FilePath = str | os.PathLike[str]
-TextPairs = Mapping[str, str | None] | Sequence[Sequence[str | None]]
+type FilePath = str | os.PathLike[str]
+type TextPairs = Mapping[str, str | None] | Sequence[Sequence[str | None]]
 
 
 class TopicSettings(TypedDict, total=False):

@@ -5,7 +5,7 @@ import functools
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, NamedTuple, SupportsIndex, TypeVar, Unpack
+from typing import Any, NamedTuple, SupportsIndex, Unpack
 
 import pyarrow as pa
 
@@ -69,7 +69,6 @@ from jjq.scans.shared_lookups import Lookup
 from jjq.scans.source import LogAccess, TableSource
 from jjq.start import ReadPosition, check_order
 
-Result = TypeVar("Result")
 _READ_KEYWORDS = ("start", "end", *ReadOptions.__annotations__)
 
 
@@ -446,7 +445,7 @@ class Topic(HidesInternals, TableSource, PushTarget):
         scan = Scan(self, start, end, columns, metadata, partitions, where, current=current, skip=skip, version=version)
         return replace(scan, with_base=not current and version is None)
 
-    def _run_scan(self, scan: Scan, run: Callable[[Scan], Result]) -> Result:
+    def _run_scan[Result](self, scan: Scan, run: Callable[[Scan], Result]) -> Result:
         """Checks a scan's range and calls `run`. Repeats both if the handle switches to a corrected topic."""
 
         def check_and_run() -> Result:
@@ -697,7 +696,7 @@ class Topic(HidesInternals, TableSource, PushTarget):
         check_keywords("count", options, _READ_KEYWORDS)
         return self._run_on_rows(start, end, options, self._count)
 
-    def _run_on_rows(
+    def _run_on_rows[Result](
         self, start: ReadPosition | None, end: ReadPosition, options: ReadOptions, run: Callable[[Scan], Result]
     ) -> Result:
         """Calls `run` with a scan of the rows that `count` describes."""

@@ -4,7 +4,7 @@ from typing import Any, Literal, Protocol
 
 from jjq.errors import InvalidArgument
 
-ViewMode = Literal["create", "replace", "create_or_replace"]
+type ViewMode = Literal["create", "replace", "create_or_replace"]
 
 
 class Views(Protocol):

@@ -18,7 +18,7 @@ _FOREVER_S = 1e9  # a timeout above about thirty years means no timeout
 _MAX_REPR_CHARS = 200
 _BYTES_PER_UNIT = {"": 1, "b": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30, "t": 1 << 40}
 _SIZE = re.compile(r"(\d+(?:\.\d+)?)\s*([kmgt]?)(?:i?b)?", re.IGNORECASE)
-Timeout = float | timedelta | None  # a number is seconds, and None waits forever
+type Timeout = float | timedelta | None  # a number is seconds, and None waits forever
 _UNITS = ("B", "KiB", "MiB", "GiB", "TiB")
 
 

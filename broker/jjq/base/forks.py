@@ -9,7 +9,7 @@ import os
 import threading
 from collections.abc import Callable
 
-_Hook = Callable[[], object]
+type _Hook = Callable[[], object]
 
 _hook_pairs: list[tuple[_Hook, _Hook | None]] = []
 _fork_state = threading.local()  # `count` is the number of pairs whose first hook has run for this thread's fork

@@ -23,7 +23,7 @@ import time
 import weakref
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterator, Sequence
-from typing import Any, NamedTuple, Protocol, TypeVar, cast
+from typing import Any, NamedTuple, Protocol, cast
 lazy import asyncio
 
 from jjq.base.awaiting import get_executor
@@ -33,9 +33,6 @@ from jjq.base.forks import register_at_fork
 from jjq.base.greenlets import in_greenlet_pool
 from jjq.base.interrupts import in_main_thread
 from jjq.errors import BrokerUnavailable, Forbidden, JjqError, StoreClosed, Unauthorized
-
-Argument = TypeVar("Argument")
-Result = TypeVar("Result")
 
 MAX_SENDERS = 64  # threads for all queues of a store
 MAX_UNSHARED_REQUESTS = 16  # in flight, for a queue whose calls cannot share a request
@@ -160,7 +157,7 @@ class SharedCalls:
         self._gave_up_at = -math.inf  # when a request last used up its retries
         self._direct_counts: dict[tuple[CallKind[Any], Hashable], int] = {}
 
-    async def acall(self, kind: CallKind[Argument], key: Hashable, argument: Argument) -> Any:
+    async def acall[Argument](self, kind: CallKind[Argument], key: Hashable, argument: Argument) -> Any:
         """Makes a call for a coroutine. If that is cancelled, a write is still sent, unless its queue is very long."""
         if _is_exiting():
             raise RuntimeError("cannot start a call after interpreter shutdown")
@@ -175,12 +172,14 @@ class SharedCalls:
             raise
         return call.take_result()
 
-    async def acall_unshared(self, key: Hashable, function: Callable[[], Result], *, is_read: bool = False) -> Result:
+    async def acall_unshared[Result](
+        self, key: Hashable, function: Callable[[], Result], *, is_read: bool = False
+    ) -> Result:
         """Awaits a call that needs a request of its own. It must not wait for records, since others queue behind it."""
         kind = _UNSHARED_READ if is_read else _UNSHARED_WRITE
         return cast(Result, await self.acall(kind, key, function))
 
-    def call(self, kind: CallKind[Argument], key: Hashable, argument: Argument) -> Any:
+    def call[Argument](self, kind: CallKind[Argument], key: Hashable, argument: Argument) -> Any:
         """Makes a call for a thread, which sends it itself unless several others are already under way."""
         # A signal handler can interrupt the main thread anywhere, and a sender's callbacks must not wait for the sender.
         if in_main_thread() or threading.get_ident() in _sender_ids or _is_exiting() or in_greenlet_pool():

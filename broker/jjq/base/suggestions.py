@@ -4,12 +4,8 @@ import difflib
 import functools
 import inspect
 from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import ParamSpec, TypeVar
 
 from jjq.errors import Hint
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _MAX_LISTED = 5  # names listed when none is close
 # A comparison takes about 40 µs. The cap keeps lookups of missing topics fast in large stores.
@@ -105,7 +101,7 @@ def check_keywords(public_name: str, names: Iterable[str], known_names: Collecti
             raise TypeError(f"{public_name} takes no argument {name!r}; {hint}")
 
 
-def with_keyword_suggestions(public_name: str) -> Callable[[Callable[P, T]], Callable[P, T]]:
+def with_keyword_suggestions[**P, T](public_name: str) -> Callable[[Callable[P, T]], Callable[P, T]]:
     """Decorate a function, known to users as `public_name`, so that an unknown keyword's TypeError suggests a valid one."""
 
     def decorate(function: Callable[P, T]) -> Callable[P, T]:
@@ -122,7 +118,7 @@ def with_keyword_suggestions(public_name: str) -> Callable[[Callable[P, T]], Cal
     return decorate
 
 
-def suggest_keywords(*methods: str) -> Callable[[type[T]], type[T]]:
+def suggest_keywords[T](*methods: str) -> Callable[[type[T]], type[T]]:
     """Apply `with_keyword_suggestions` to the named methods. It adds overhead, so avoid it on per-record ones."""
 
     def decorate(kind: type[T]) -> type[T]:
@@ -140,7 +136,7 @@ def _normalise_name(name: str) -> str:
 
 def _first_available_choice(choices: str, available_names: dict[str, list[str]]) -> list[str]:
     for choice in choices.split():
-        if names := [name for word in choice.split("|") for name in available_names.get(word, ())]:
+        if names := [*available_names.get(word, ()) for word in choice.split("|")]:
             return names
     return []
 

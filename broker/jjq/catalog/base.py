@@ -261,7 +261,7 @@ class Catalog:
             rows = self.driver.rows("partitions_by_topic")
         else:
             with self.driver.snapshot() as tx:
-                rows = [row for name in names for row in tx.rows("partitions_by_name", name=name)]
+                rows = [*tx.rows("partitions_by_name", name=name) for name in names]
         partitions = [(str(row[0]), PartitionRow(*row[1:])) for row in rows]
         for topic, row in partitions:
             self.cache_name(row.topic_id, topic)
@@ -335,7 +335,7 @@ class Catalog:
         rows = self.driver.rows("writer_batches", writer_id=writer_id)
         table = WriterName(writer_id).table  # its batches are stored under another name
         target_names = {table} if table and self.topic(table) else set()
-        return target_names | {name for _, positions in rows for name in unpack_positions(positions)}
+        return target_names | {*unpack_positions(positions) for _, positions in rows}
 
     def claim_batch(self, writer_id: str, batch_id: int, run_id: str) -> bool:
         """Assigns a committed batch to a query run. Returns False if that run has already submitted it."""

@@ -70,7 +70,7 @@ class GroupState(NamedTuple):
     @property
     def topics(self) -> set[str]:
         """The topics that the members subscribe to."""
-        return {topic for member in self.members for topic in member.topics}
+        return {*member.topics for member in self.members}
 
 
 class GroupCatalog:

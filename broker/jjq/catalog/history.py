@@ -8,7 +8,6 @@ import contextlib
 import itertools
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
-from typing import TypeVar
 
 from jjq.catalog.garbage import segment_keys
 from jjq.catalog.removal_times import record_removal
@@ -19,8 +18,7 @@ from jjq.errors import StagedFileMissing
 from jjq.history.continuation import RETENTION_WAITS_US
 from jjq.model import Segment
 
-_Rewrite = tuple[str, int, Sequence[Segment], Sequence[Segment]]  # topic ID, partition, inputs and outputs
-AnyRewrite = TypeVar("AnyRewrite", bound=_Rewrite)
+type _Rewrite = tuple[str, int, Sequence[Segment], Sequence[Segment]]  # topic ID, partition, inputs and outputs
 
 
 class HistoryCatalog:
@@ -57,7 +55,7 @@ class HistoryCatalog:
         return False
 
     @transaction
-    def swap_all(
+    def swap_all[AnyRewrite: _Rewrite](
         self,
         rewrites: Sequence[AnyRewrite],
         due_at: int,
@@ -71,7 +69,7 @@ class HistoryCatalog:
         with self._write(rewrites[0][0]) if is_one_topic else self._driver.write(durable=True) as tx:
             outcomes = self._swap_segments(tx, rewrites)
             if swapped_rewrites := list(itertools.compress(rewrites, outcomes)):
-                add_garbage(tx, [key for rewrite in swapped_rewrites for key in segment_keys(*rewrite[:3])], due_at)
+                add_garbage(tx, [*segment_keys(*rewrite[:3]) for rewrite in swapped_rewrites], due_at)
                 if also is not None:
                     also(tx, swapped_rewrites)
             return outcomes
@@ -180,9 +178,7 @@ class HistoryCatalog:
                 end_offset = max(segment.end for segment, _ in copies.values())
                 live_rows = tx.rows("live_keys_before", topic_id=topic_id, end_offset=end_offset)
                 _check_uploads(keys, {key for (key,) in live_rows})
-            add_garbage(
-                tx, [key for p, segment in old_segments for key in segment_keys(topic_id, p, [segment])], due_at
-            )
+            add_garbage(tx, [*segment_keys(topic_id, p, [segment]) for p, segment in old_segments], due_at)
             return True
         return False
 
@@ -234,7 +230,7 @@ def expire_in(
     old_segments = [(partition, Segment(*row)) for partition, *row in rows if row[3] <= limits.get(partition, -1)]
     dropped_end_offsets = dict(sorted((p, segment.end) for p, segment in old_segments))
     _drop_segments(tx, _prefix_ranges(topic_id, dropped_end_offsets), now)
-    add_garbage(tx, [key for p, segment in old_segments for key in segment_keys(topic_id, p, [segment])], due_at)
+    add_garbage(tx, [*segment_keys(topic_id, p, [segment]) for p, segment in old_segments], due_at)
     return old_segments
 
 

@@ -20,7 +20,7 @@ COUNTERS = ("delivered", "acked", "requeued", "timed_out", "returned", "dead", "
 _CRASH_REASONS = ("its consumer died", "its consumer closed", "timed out", "released")
 _EMPTY_UPDATE = {"fetch_offset": None, **dict.fromkeys(COUNTERS, 0)}
 
-RecordAddress = tuple[int, int]  # (partition, offset)
+type RecordAddress = tuple[int, int]  # (partition, offset)
 
 
 class SizesNeeded(Exception):

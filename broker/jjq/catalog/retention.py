@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from jjq.catalog.rows import Driver, Statements
 
-Waits = bool | Collection[str]  # all subscribers and channels, none, or the consumers with these names
+type Waits = bool | Collection[str]  # all subscribers and channels, none, or the consumers with these names
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Concatenate, Protocol, TypeVar
+from typing import Any, Concatenate, Protocol
 
 import pyarrow as pa
 
@@ -17,8 +17,6 @@ from jjq.errors import Hint, InvalidArgument, StagedFileMissing, StoreFormat, To
 from jjq.model import Segment, StagedFile, TopicRow, segment_to_json, visible_name
 
 MAX_OFFSET = 1 << 62  # beyond the end of any partition
-
-Result = TypeVar("Result")
 
 
 class Statements(Protocol):
@@ -57,7 +55,7 @@ class Driver(Protocol):
     def scoped(self, name: str) -> Driver:
         """A driver whose writes need to be serialised only with unscoped writes and with those of this scope."""
 
-    def retry(self, transaction: Callable[[], Result]) -> Result:
+    def retry[Result](self, transaction: Callable[[], Result]) -> Result:
         """Runs a function that makes one transaction, and runs it again if a lost connection rolled that back."""
 
     def rows(self, name: str, /, **values: Any) -> list[tuple[Any, ...]]: ...

@@ -47,11 +47,7 @@ def drop_snapshot_rows(tx: Statements, snapshots: Sequence[TableSnapshot], due_a
         tx.run_many("retire_upload", [{"subject": snapshot.uuid, "now": now} for snapshot in snapshots])
         tx.run_many("drop_snapshot", [{"uuid": snapshot.uuid} for snapshot in snapshots])
     if snapshots and due_at is not None:
-        keys = [
-            key
-            for snapshot in snapshots
-            for key in segment_keys(snapshot.topic_id, snapshot.partition, [snapshot.file])
-        ]
+        keys = [*segment_keys(snapshot.topic_id, snapshot.partition, [snapshot.file]) for snapshot in snapshots]
         add_garbage(tx, keys, due_at)
 
 

@@ -19,7 +19,7 @@ def aliased_type(kind: Any) -> Any:
     arguments = dict(zip(alias.__type_params__, typing.get_args(kind), strict=False))
     if arguments and (parameters := getattr(value, "__parameters__", ())):
         return value[tuple(arguments.get(parameter, Any) for parameter in parameters)]
-    return arguments.get(value, Any) if isinstance(value, typing.TypeVar) else value
+    return arguments.get(value, Any) if isinstance(value, typing.TypeVar) else value  # noqa: TID251
 
 
 def is_path_or_url(kind: type) -> bool:

@@ -19,7 +19,7 @@ from typing import Any, get_args
 
 from jjq.base.checks import short_repr
 
-FieldValues = dict[str, Any]
+type FieldValues = dict[str, Any]
 # What a validator raises for input that it does not expect.
 VALIDATION_ERRORS = (TypeError, ValueError, AttributeError, LookupError)
 _ROUND_TRIP = {"round_trip": True, "warnings": False}
@@ -254,7 +254,7 @@ def _is_changed(old_value: Any, new_value: Any) -> bool:
 def _refused_fields(kind: Any, error: Any) -> set[str]:
     if not (hasattr(kind, "__pydantic_validator__") and isinstance(error, sys.modules["pydantic"].ValidationError)):
         return set()
-    error_names = {name for problem in error.errors() for name in problem["loc"][:1]}
+    error_names = {*problem["loc"][:1] for problem in error.errors()}
     fields = pydantic_fields(kind).items()
     return error_names | {name for name, info in fields for path in alias_paths(info) if path[0] in error_names}
 

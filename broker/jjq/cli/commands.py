@@ -91,7 +91,7 @@ def _print_version(context: click.Context, _: click.Parameter, is_requested: boo
 root = _Root(
     "jjq",
     "A message log with a replayable history that is also a table.",
-    commands=[command for commands in SECTIONS.values() for command in commands],
+    commands=[*commands for commands in SECTIONS.values()],
     params=[
         *global_options(),
         click.Option(["--version"], is_flag=True, is_eager=True, callback=_print_version, help="Print the version."),

@@ -61,7 +61,7 @@ def job(cli: Invocation, path: bool, name: str, arguments: Sequence[str]) -> int
         "spark.ui.showConsoleProgress=false",
         f"spark.driver.extraJavaOptions=-Dlog4j2.configurationFile={(_find_jobs_root() / 'conf/log4j2-quiet.properties').as_uri()}",
     )
-    defaults = shlex.join(word for setting in settings for word in ("--conf", setting))
+    defaults = shlex.join([*("--conf", setting) for setting in settings])
     user_arguments = os.environ.get("PYSPARK_SUBMIT_ARGS", "").strip().removesuffix("pyspark-shell")
     variables = {"PYSPARK_SUBMIT_ARGS": f"{defaults} {user_arguments} pyspark-shell"}
     if not any(argument.partition("=")[0] in ("--store", "--help", "-h") for argument in arguments):

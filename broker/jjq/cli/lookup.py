@@ -32,5 +32,5 @@ def get(
         handle = store.topic(topic)
         parsed_keys = [from_text(handle, key) for key in keys]
         rows = handle.get_many(parsed_keys, columns=columns, metadata=METADATA, on_data_loss=on_data_loss)
-    print_records(row for batch in rows.to_batches() for row in to_records(topic, batch, handle.schema is None))
+    print_records([*to_records(topic, batch, handle.schema is None) for batch in rows.to_batches()])
     return OK if len(rows) else NO_RECORDS

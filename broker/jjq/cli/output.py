@@ -133,7 +133,7 @@ class Table:
         return rich_table
 
 
-Block = str | Table
+type Block = str | Table
 
 
 def render(blocks: Iterable[Block]) -> str:

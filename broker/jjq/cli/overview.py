@@ -6,7 +6,7 @@ from typing import Any
 from jjq.cli import output
 from jjq.cli.job_tables import job_blocks
 
-Stats = Mapping[str, Any]
+type Stats = Mapping[str, Any]
 
 _USES = {
     "records_bytes": "records",

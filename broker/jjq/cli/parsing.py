@@ -16,8 +16,8 @@ from jjq.cli.invocation import DEFAULT_STORE
 from jjq.cli.usage import command_hint, location_hint, synopsis
 from jjq.errors import InvalidArgument
 
-Handler = Callable[..., int | None]  # returns the exit code; None means success
-Decorator = Callable[[Handler], Handler]
+type Handler = Callable[..., int | None]  # returns the exit code; None means success
+type Decorator = Callable[[Handler], Handler]
 
 
 class ParsedType(click.types.FuncParamType):  # type: ignore[type-arg]  # not generic in click 8.1
@@ -102,7 +102,7 @@ def _split_arguments(context: click.Context, args: list[str]) -> tuple[list[str]
     of another, so `--store --json` is an error instead of a store named "--json".
     """
     declared_options = [param for param in context.command.params if isinstance(param, click.Option)]
-    value_options = {name for param in declared_options if not param.is_flag for name in param.opts}
+    value_options = {*param.opts for param in declared_options if not param.is_flag}
     short_flags = "".join(
         name[1] for param in declared_options if param.is_flag for name in param.opts if len(name) == 2
     )

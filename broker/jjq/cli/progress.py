@@ -8,7 +8,9 @@ lazy from rich import console, progress
 
 from jjq.cli.output import printable_text
 
-ReportProgress = Callable[[int, int | None, str], None]  # the amount done, the total if known, and a detail to display
+type ReportProgress = Callable[
+    [int, int | None, str], None
+]  # the amount done, the total if known, and a detail to display
 
 
 @contextlib.contextmanager

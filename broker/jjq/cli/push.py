@@ -40,7 +40,7 @@ lazy from jjq.loading.reader import check_text, read_tables
 
 _MIN_RECORDS_FOR_RATE = 1000  # below this, a rate mostly measures start-up time
 _MAX_TYPE_CHARS = 300  # a longer type would push the notes about it off the screen
-Header = tuple[str, bytes | None]
+type Header = tuple[str, bytes | None]
 
 
 def _parse_header(text: str) -> Header:

@@ -99,7 +99,7 @@ def _without_traceback(error: Exception) -> str:
 
 
 def _print_table(batches: Iterator[pa.RecordBatch]) -> None:
-    all_rows = (row for batch in batches for row in rows_of(batch[: _TABLE_ROWS + 1]))
+    all_rows = (*rows_of(batch[: _TABLE_ROWS + 1]) for batch in batches)
     rows = [
         {name: _format_cell(value) for name, value in row.items()} for row in itertools.islice(all_rows, _TABLE_ROWS)
     ]

@@ -30,7 +30,7 @@ def status(cli: Invocation, topic: str | None, problems: bool) -> int:
     readers = [reader for reader in readers_by_id.values() if reader["problems"] or not problems]
     readers.sort(key=lambda reader: (not reader["problems"], reader["name"], reader["id"]))
     cli.show(readers, *reader_blocks(readers, "no problems" if problems else "no jobs, pipes or consumers"))
-    return output.report_damage([damage for stats in reports for damage in stats["damaged"]], as_json=cli.json)
+    return output.report_damage([*stats["damaged"] for stats in reports], as_json=cli.json)
 
 
 def _stats(store: Store, topic: str | None) -> dict[str, Any]:

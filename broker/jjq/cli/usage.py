@@ -33,7 +33,7 @@ def synopsis(context: click.Context) -> str:
 
 def _option_hint(context: click.Context, typed_name: str) -> str:
     """Return a suggestion to append to the error about an unknown option, or an empty string."""
-    names = [name for param in context.command.get_params(context) for name in (*param.opts, *param.secondary_opts)]
+    names = [*(*param.opts, *param.secondary_opts) for param in context.command.get_params(context)]
     matches = find_likely_names(typed_name, names)
     if matches and not matches[0].startswith("-"):
         return f"; {matches[0].upper()} is a positional argument: {synopsis(context)}"

@@ -10,7 +10,7 @@ import time
 import uuid
 import weakref
 from collections.abc import Callable, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 import pyarrow as pa
 from pyarrow import flight
@@ -42,8 +42,7 @@ from jjq.errors import (
     TooManyRequests,
 )
 
-StateCallback = Callable[[str], object]
-Answer = TypeVar("Answer")
+type StateCallback = Callable[[str], object]
 
 _FIRST_PAUSE_S = 0.05
 _LONGEST_PAUSE_S = 2.0
@@ -301,7 +300,7 @@ class Connection:
     def options(self, timeout: float | None = None) -> flight.FlightCallOptions:
         return flight.FlightCallOptions(timeout=timeout, headers=self._headers, read_options=_READ_OPTIONS)
 
-    def call_with_retries(
+    def call_with_retries[Answer](
         self, act: Callable[[BrokerLink, bool], Answer], *, read_only: bool = True, repeatable: bool = True
     ) -> Answer:
         """Calls `act(client, repeated)`, retrying after connection failures. `read_only` means that it changes nothing.

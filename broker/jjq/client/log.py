@@ -22,7 +22,7 @@ from jjq.format.requests import Append, MorePartitions, as_batch, keys_of
 # An open stream occupies a broker thread, and opening one costs about as much as an append.
 _IDLE_S = 1.0
 
-StreamKey = tuple[str, int, str]  # topic ID, schema version and topic name
+type StreamKey = tuple[str, int, str]  # topic ID, schema version and topic name
 _ROWS_STREAM_KEY: StreamKey = "", 0, ""  # a stream of rows serves all topics
 
 
@@ -101,7 +101,7 @@ class AppendStreams:
             "among": partition_count,
         }
         if first_request.stamps is not None:
-            metadata["stamps"] = [stamp for _, request in requests for stamp in request.stamps or ()]
+            metadata["stamps"] = [*(request.stamps or ()) for _, request in requests]
         # A single broker searches each partition for the rows of a resent batch. A cluster keeps receipts instead.
         if len(requests) == 1 or not self._connection.brokers.clustered:
             metadata["since"] = [self.min_end_offset(topic_id, partition) for partition, _ in requests]

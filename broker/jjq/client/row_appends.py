@@ -16,7 +16,7 @@ from jjq.format.row_codec import python_converter
 
 _JSON_GROWTH = 8  # JSON's escapes and punctuation can multiply the size of the data by this much
 
-Convert = Callable[[Any], Any]
+type Convert = Callable[[Any], Any]
 
 
 def send_rows(session: ClientSession, writes: Iterable[TopicAppend]) -> list[TopicAppend]:

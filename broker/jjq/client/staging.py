@@ -103,7 +103,7 @@ class RemoteStage(Stage):
     def _send(self, metadata: dict[str, Any], table: pa.Table) -> None:
         connection = self._session.connection
         max_bytes = min(_MESSAGE_BYTES, self._session.append_bytes)
-        messages = [rows for batch in table.to_batches() for rows in _split_batch(batch, max_bytes)]
+        messages = [*_split_batch(batch, max_bytes) for batch in table.to_batches()]
         self._has_begun = True
 
         def act(client: BrokerLink, repeated: bool) -> None:

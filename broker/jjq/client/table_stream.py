@@ -25,7 +25,7 @@ def read_table(connection: Connection, topic_id: str, request: TableRead) -> Ite
             _TicketRead(connection, topic_id, request._replace(parts=tasks))
             for tasks in _split_by_key_bytes(request.parts)
         )
-        return (batch for read in reads for batch in read.batches())
+        return (*read.batches() for read in reads)
     return _TicketRead(connection, topic_id, request).batches()
 
 

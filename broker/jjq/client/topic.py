@@ -55,7 +55,7 @@ from jjq.wire import Ticket
 _ROW_BYTES = 24  # the offsets and timestamp that each row adds to a message
 _PLANNED_AT_ONCE = 100  # partitions per request; each may have thousands of slices
 _PRUNED_AT_ONCE = 2048  # slices per request; the broker may have to open the file of each
-_OffsetRanges = dict[int, list[tuple[int, int]]]  # ordered offset ranges, by partition
+type _OffsetRanges = dict[int, list[tuple[int, int]]]  # ordered offset ranges, by partition
 
 _TRIM_S = 600.0  # the broker may copy a segment of every partition
 
@@ -423,17 +423,11 @@ class RemoteReader:
         # File statistics keep or drop most slices. Only the others need the statistics of their batches.
         excluded_ranges, undecided_ranges = self._classify_ranges(slices, tests, columns, batches=False)
         if undecided_slices := [
-            subslice
-            for log_slice in slices
-            for subslice in _slices_inside(log_slice, undecided_ranges.get(log_slice.partition, ()))
+            *_slices_inside(log_slice, undecided_ranges.get(log_slice.partition, ())) for log_slice in slices
         ]:
             for partition, ranges in self._classify_ranges(undecided_slices, tests, columns, batches=True)[0].items():
                 excluded_ranges[partition] = sorted([*excluded_ranges.get(partition, ()), *ranges])
-        return [
-            remainder
-            for log_slice in slices
-            for remainder in _slices_outside(log_slice, excluded_ranges.get(log_slice.partition, ()))
-        ]
+        return [*_slices_outside(log_slice, excluded_ranges.get(log_slice.partition, ())) for log_slice in slices]
 
     def matching(self, slices: Sequence[Slice], probe: Probe) -> list[Slice]:
         return self._direct_reader.matching(slices, probe)

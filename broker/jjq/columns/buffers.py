@@ -10,7 +10,7 @@ import pyarrow as pa
 
 from jjq.errors import InvalidArgument
 
-Key = bytes | str | int | UUID | None
+type Key = bytes | str | int | UUID | None
 _BINARY = pa.binary()
 
 

@@ -361,7 +361,7 @@ def _check_lists(values: Sequence[Any], kind: pa.DataType) -> None:
         if _is_misread(value_class):
             raise TypeError(f"expected a list, not {value_class.__name__}; convert it with tolist()")
     if kind.value_type.id in _CHECKS:
-        check_values([item for value in values if hasattr(value, "__len__") for item in value], kind.value_type)
+        check_values([*value for value in values if hasattr(value, "__len__")], kind.value_type)
 
 
 def _refuse_text(values: Sequence[Any]) -> None:

@@ -133,7 +133,7 @@ def _key_leaves(schema: pa.Schema, key: Sequence[str]) -> list[tuple[str, tuple[
         else:
             yield name, path, kind
 
-    return [leaf for name in key for leaf in walk(name, (schema.get_field_index(name),), schema.field(name).type)]
+    return [*walk(name, (schema.get_field_index(name),), schema.field(name).type) for name in key]
 
 
 class KeyFormat:

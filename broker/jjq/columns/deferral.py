@@ -21,8 +21,8 @@ _MAX_TIME_US = 1 << 61  # caps header values so that they fit the catalog's 64-b
 
 _NOT_BEFORE = binary_array([NOT_BEFORE.encode()], pa.string())
 
-HeaderPairs = list[tuple[str, bytes | None]]
-Delay = float | timedelta | datetime | None  # a number is seconds, and a datetime is when the delay ends
+type HeaderPairs = list[tuple[str, bytes | None]]
+type Delay = float | timedelta | datetime | None  # a number is seconds, and a datetime is when the delay ends
 
 
 def check_delay_us(delay: object, name: str = "delay") -> int:

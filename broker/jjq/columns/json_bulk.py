@@ -11,7 +11,7 @@ from jjq.columns.iso_times import cast_times
 from jjq.columns.json_checks import check_json_columns
 from jjq.errors import SchemaMismatch
 
-ParseTimes = Callable[[pa.Array, pa.DataType], pa.Array]
+type ParseTimes = Callable[[pa.Array, pa.DataType], pa.Array]
 _EMPTY, _NEWLINE = binary_array([b"", b"\n"])
 
 

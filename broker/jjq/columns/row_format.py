@@ -24,7 +24,9 @@ from jjq.columns.json_fields import encode_fields, find_json_fields, json_column
 from jjq.columns.rows import convert_rows
 from jjq.columns.schema import pushed_schema_of
 
-CheckedRow = tuple[Any, ...]  # a copy of a row's values in column order, with times as integers and floats not rounded
+type CheckedRow = tuple[
+    Any, ...
+]  # a copy of a row's values in column order, with times as integers and floats not rounded
 SMALL_BYTES = 16 << 10
 _MAX_INLINE_DEPTH = 6  # Python limits the nesting of blocks
 _SYSTEM_BYTES = 10  # the offsets and validity bits of a row's key and headers

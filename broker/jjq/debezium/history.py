@@ -38,7 +38,7 @@ EVENT_HEADER = "cdc.event"
 TRANSACTION_HEADER = "cdc.transaction"
 STALE_HEADER = "cdc.stale"
 
-Row = dict[str, Any]
+type Row = dict[str, Any]
 
 _TOAST_BYTES = 2000  # PostgreSQL moves the largest values out of a row until it has this size
 _FULL_IDENTITY = "set REPLICA IDENTITY FULL on the table and take a new snapshot into a new topic"
@@ -117,7 +117,7 @@ class History:
         self._moved_rows: dict[int | None, Row | None] = {}  # the row that a delete removed
         # The last row of each key, even if it was deleted. Events without a log position need it.
         self._last_rows: dict[Key, Row] = {}
-        dependents = [event for queue in queues for event in self._find_dependent_events(queue)]
+        dependents = [*self._find_dependent_events(queue) for queue in queues]
         key_rows = [row for event in dependents for row in (event.row, event.old_key, event.moved_from) if row]
         names = dependents[0].key_names if dependents else ()
         self._keys = {key_of(row, names) for row in key_rows}

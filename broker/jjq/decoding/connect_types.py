@@ -31,7 +31,7 @@ from jjq.decoding.declared import (
 from jjq.decoding.time_text import clock_text, date_text, timestamp_text
 from jjq.decoding.values import parse_time
 
-ConnectSchema = Mapping[str, Any]
+type ConnectSchema = Mapping[str, Any]
 
 CONNECT = "org.apache.kafka.connect.data."
 DEBEZIUM = "io.debezium.time."

@@ -15,7 +15,7 @@ KEY_HEADER = "__key_schema_id"
 VALUE_HEADER = "__value_schema_id"
 _GUID = bytes(PREFIX_BYTES) + b"guid"
 _GUID_BYTES = 16
-SchemaName = tuple[int | uuid.UUID, str | None]  # the subject tells in which of the registry's contexts the ID is
+type SchemaName = tuple[int | uuid.UUID, str | None]  # the subject tells in which of the registry's contexts the ID is
 
 
 def prefix_of(data: bytes) -> bytes:

@@ -111,7 +111,7 @@ def _grow_type(
         # The objects' keys look like data, so continue with a map instead of a struct.
         kind = _EMPTY_OBJECT
     if pa.types.is_list(kind):
-        items = (item for value in values if type(value) is list for item in value)
+        items = (*value for value in values if type(value) is list)
         item_type = _grow_type(kind.value_type, items, inferred, options, depth + 1)
         return pa.list_(kind.value_field.with_type(item_type))
     if pa.types.is_map(kind):
@@ -162,9 +162,9 @@ def _has_data_as_names(objects: Sequence[dict[str, Any]]) -> bool:
     """Whether the objects have many names, few of which repeat, and values of one kind."""
     if not objects or not keys_rarely_repeat(len(set().union(*objects)), max(map(len, objects))):
         return False
-    values = [value for mapping in objects for value in mapping.values()]
+    values = [*mapping.values() for mapping in objects]
     while values and all(type(value) is list for value in values if value is not None):
-        values = [item for value in values for item in value or ()]
+        values = [*(value or ()) for value in values]
     return len({_KINDS.get(type(value)) for value in values if value is not None}) == 1
 
 
@@ -226,13 +226,13 @@ def common_schema(schemas: Iterable[pa.Schema], *, exact_names: bool = False, to
             return pa.list_(common_type(kind.value_type for kind in kinds if pa.types.is_list(kind)))
         if not pa.types.is_nested(main_type):
             return _common_scalar(main_type, kinds)
-        fields = [field for struct in filter(pa.types.is_struct, kinds) for field in struct]
+        fields = [*struct for struct in filter(pa.types.is_struct, kinds)]
         items = [kind.item_type for kind in kinds if pa.types.is_map(kind) and kind != _EMPTY_OBJECT]
         if items:
             return pa.map_(pa.string(), common_type([*items, *map(known_type, fields)]))
         return pa.struct(common_fields(fields)) if fields else _EMPTY_OBJECT
 
-    return pa.schema(common_fields(field for schema in schemas for field in schema))
+    return pa.schema(common_fields([*schema for schema in schemas]))
 
 
 def _preferred_type(kinds: list[pa.DataType]) -> pa.DataType:

@@ -129,7 +129,7 @@ def _expand_alternatives(schemas: Iterable[Subschema]) -> list[Subschema]:
 
 
 def _child_schemas(schemas: Sequence[Subschema], *keywords: str) -> list[Subschema]:
-    return _expand_alternatives(child for schema in schemas for child in schema.children(*keywords))
+    return _expand_alternatives([*schema.children(*keywords) for schema in schemas])
 
 
 def _property_schemas(schemas: Sequence[Subschema]) -> dict[str, list[Subschema]]:
@@ -205,14 +205,14 @@ def _correct_type(
     if pa.types.is_struct(new_type):
         return pa.struct(_correct_fields(new_type, old_type or (), schemas, values, rescue))
     if pa.types.is_list(new_type):
-        items = [item for value in values if type(value) is list for item in value]
+        items = [*value for value in values if type(value) is list]
         old_items = None if old_type is None else old_type.value_type
         item_type = _correct_type(
             new_type.value_type, old_items, _child_schemas(schemas, "items", "prefixItems"), items, rescue
         )
         return pa.list_(new_type.value_field.with_type(item_type))
     if pa.types.is_map(new_type) and not _property_schemas(schemas):
-        items = [item for value in values if type(value) is dict for item in value.values()]
+        items = [*value.values() for value in values if type(value) is dict]
         old_items = None if old_type is None else old_type.item_type
         item_type = _correct_type(new_type.item_type, old_items, _other_property_schemas(schemas), items, rescue)
         return pa.map_(new_type.key_field, new_type.item_field.with_type(item_type))

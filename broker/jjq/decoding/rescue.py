@@ -13,8 +13,8 @@ from jjq.decoding.names import RESCUED, column_name
 from jjq.decoding.values import Converters, SchemaOutgrown, UnfitValue, as_number, json_text
 
 NANOSECONDS = r":\d\d[.,]\d{6}0*[1-9]"  # matches a time with digits that no column can hold
-_ValuePath = tuple[str | int, ...]
-_Convert = Callable[[Any, _ValuePath], Any]
+type _ValuePath = tuple[str | int, ...]
+type _Convert = Callable[[Any, _ValuePath], Any]
 _PLAIN_NAME = re.compile(r"[^.\[\]]+")
 _SURROGATE = re.compile("[\ud800-\udfff]")
 

@@ -162,7 +162,7 @@ class RowCollector:
 
         Such types are marked as final. Returns whether there were any.
         """
-        batches = [batch for _, table in self._tables for batch in table.to_batches()]
+        batches = [*table.to_batches() for _, table in self._tables]
         paths = find_replacements(self.schema, schema)
         used_paths = [
             path for path in paths if not all(can_replace(batch.to_struct_array(), path) for batch in batches)

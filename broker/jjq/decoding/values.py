@@ -22,7 +22,7 @@ from jjq.columns.provisional import is_inferred, known_type
 from jjq.columns.schema import MAX_DIGITS, match_names
 from jjq.errors import SchemaMismatch
 
-Convert = Callable[[Any], Any]
+type Convert = Callable[[Any], Any]
 _SAFE_DIGITS = 15
 _DOUBLE_DIGITS = 17
 _SAFE_EXPONENT = 300

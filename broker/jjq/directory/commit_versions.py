@@ -16,7 +16,7 @@ from jjq.model import TopicRow, is_hidden
 from jjq.storage.contracts import CommitBatch
 
 _MAX_REMEMBERED = 10_000
-_BaseOffsets = Mapping[tuple[str, int], int]  # where the locked partitions end before the commit
+type _BaseOffsets = Mapping[tuple[str, int], int]  # where the locked partitions end before the commit
 
 
 class CommitVersions:

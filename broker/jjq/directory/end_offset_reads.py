@@ -13,7 +13,7 @@ from jjq.format.codec import IndexEntry
 from jjq.model import PartitionOffsets
 
 # The last index entry of a row's active file, or the last up to a time. None means that the row is out of date.
-LastEntry = Callable[[PartitionRow, int | None], IndexEntry | None]
+type LastEntry = Callable[[PartitionRow, int | None], IndexEntry | None]
 
 
 def consistent_end_offsets(

@@ -11,7 +11,7 @@ from jjq.errors import DamagedSegment
 from jjq.model import Segment
 from jjq.system import descriptors
 
-Logs = Mapping[tuple[str, int], PartitionLog]
+type Logs = Mapping[tuple[str, int], PartitionLog]
 
 
 class LockedPartitions:

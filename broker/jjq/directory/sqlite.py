@@ -17,7 +17,7 @@ import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from jjq.base.blocking import before_blocking
 from jjq.base.checks import live_members
@@ -37,8 +37,7 @@ _BUSY_S = 30.0
 _LOG_PAGES = 1000  # the write-ahead log is reused from this size on
 _FIRST_WAIT_MS = 1000
 _PARAMETER = re.compile(r":(\w+)")
-Row = tuple[Any, ...]
-Result = TypeVar("Result")
+type Row = tuple[Any, ...]
 
 _drivers: weakref.WeakSet[SqliteDriver] = weakref.WeakSet()
 _fork_state = threading.local()  # `drivers`: those locked for this thread's fork
@@ -180,7 +179,7 @@ class SqliteDriver:
         """SQLite has one writer at a time."""
         return self
 
-    def retry(self, transaction: Callable[[], Result]) -> Result:
+    def retry[Result](self, transaction: Callable[[], Result]) -> Result:
         """SQLite never interrupts a transaction."""
         return transaction()
 

@@ -10,7 +10,7 @@ from jjq.storage.context import Context
 
 _LINGER_S = 10.0
 
-_Partitions = tuple[tuple[str, int], ...]
+type _Partitions = tuple[tuple[str, int], ...]
 
 
 class _PartitionWatch:

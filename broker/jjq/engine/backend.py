@@ -355,7 +355,7 @@ class Engine(Backend):
         return count
 
     def pubsub_channels(self, pattern: str) -> list[str]:
-        names = {name for subscription in self.context.coordinator.subscriptions() for name in subscription.names}
+        names = {*subscription.names for subscription in self.context.coordinator.subscriptions()}
         return sorted(filter(compile_glob(pattern).match, names))
 
     def pubsub_numsub(self, names: list[str]) -> dict[str, int]:
@@ -363,9 +363,7 @@ class Engine(Backend):
         return {name: sum(name in subscription.names for subscription in subscriptions) for name in names}
 
     def pubsub_numpat(self) -> int:
-        return len(
-            {pattern for subscription in self.context.coordinator.subscriptions() for pattern in subscription.patterns}
-        )
+        return len({*subscription.patterns for subscription in self.context.coordinator.subscriptions()})
 
     def now_us(self) -> int:
         return self.context.now_us()

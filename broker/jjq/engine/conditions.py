@@ -219,7 +219,7 @@ class _CommitCondition:
             if start < offsets.end and self._topic.key:
                 ranges.append(OffsetRange(offsets.partition, start, offsets.end))
         plans = reader.plan_intact(ranges)
-        return [log_slice for bounds in ranges for log_slice in plans.get(bounds.partition) or reader.plan(*bounds)]
+        return [*(plans.get(bounds.partition) or reader.plan(*bounds)) for bounds in ranges]
 
     def check_sequence(self) -> None:
         """Raises StaleChange if a staged change would lose to its key's current row or delete."""
@@ -255,7 +255,7 @@ class _CommitCondition:
         return changes
 
     def _key_for(self, key_or_digest: bytes) -> bytes:
-        keys = (key for rows in self._staged_tables() for key in rows[KEY].to_pylist())
+        keys = (*rows[KEY].to_pylist() for rows in self._staged_tables())
         return next((key for key in keys if key_or_digest in (key, digest_deleted_key(key))), key_or_digest)
 
     def _table_parts(self) -> list[TablePart]:

@@ -39,7 +39,7 @@ def read_matching(
                 raise
             end = searched_end
         batches: list[pa.RecordBatch] = []
-        nearby_slices = [overlap for log_slice in slices for overlap in _intersect(log_slice, match_ranges)]
+        nearby_slices = [*_intersect(log_slice, match_ranges) for log_slice in slices]
         size = 0
         try:
             for batch in reader.read(nearby_slices, user_schema, METADATA, max_bytes):

@@ -26,7 +26,7 @@ from jjq.storage.context import Context
 from jjq.storage.lifecycle import keeping_format
 
 # Takes a version's state and its time, and returns whether all of its records can still be read.
-CompletenessTest = Callable[[versions.VersionState, int], bool]
+type CompletenessTest = Callable[[versions.VersionState, int], bool]
 
 
 def state_before(context: Context, topic: TopicState, ts_us: int) -> PastState:

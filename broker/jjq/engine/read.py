@@ -15,7 +15,7 @@ take batches from the tail cache, and return here after anything unusual.
 import contextlib
 import itertools
 from collections.abc import Callable, Iterator, Sequence
-from typing import Literal, NamedTuple, Self, TypeVar
+from typing import Literal, NamedTuple, Self
 
 import pyarrow as pa
 
@@ -38,8 +38,6 @@ from jjq.storage.tailing.waiting import WaitLoop
 
 MAX_ROWS = 64 << 10
 _POLL_S = 0.05  # without notifications
-
-Result = TypeVar("Result")
 
 
 class PartitionRequest(NamedTuple):
@@ -273,7 +271,7 @@ class PartitionRead:
         topic.catch_up_with(slices)
         return topic.select(topic._with_deleted(columns))
 
-    def read_or_loss(self, read: Callable[[list[Slice]], Result]) -> Result | ReadLoss:
+    def read_or_loss[Result](self, read: Callable[[list[Slice]], Result]) -> Result | ReadLoss:
         """Returns `read(slices)`, or a `ReadLoss` if the position is lost. In a base snapshot, `slices` is empty."""
         while (loss := self.find_loss()) is None:
             self.check_name()

@@ -321,9 +321,7 @@ def empty(context: Context, topic: TopicState) -> None:
         rows = context.catalog.partitions(topic.id)
         ranges = [OffsetRange(row.partition, 0, row.end_offset) for row in rows]
         coverages = context.reader(topic.id, topic.name).source.cover(ranges)
-        garbage = [
-            key for offsets, segments in coverages for key in segment_keys(topic.id, offsets.partition, segments)
-        ]
+        garbage = [*segment_keys(topic.id, offsets.partition, segments) for offsets, segments in coverages]
         end_offsets = {offsets.partition: offsets.end for offsets in ranges}
         now = context.now_us()
         # This entry lets a latest-by-key read tell emptying from expiry, so it is committed with the removal.

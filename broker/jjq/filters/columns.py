@@ -9,7 +9,7 @@ from jjq.base.checks import short_repr
 from jjq.base.suggestions import suggest_name
 from jjq.filters.predicates import Column
 
-Fields = Mapping[str, pa.Field]
+type Fields = Mapping[str, pa.Field]
 INCOMPARABLE = b"jjq.incomparable"  # field metadata: the name of a caller's type that is not compared by its bytes
 
 

@@ -24,7 +24,7 @@ from jjq.filters.sql_text import format_literal, split_tokens
 from jjq.filters.value_lists import Constant, check_count, count_values, format_constant, inline_lists
 from jjq.model import ValueList, Where, WhereWithLists
 
-Params = Sequence[object] | Mapping[str, object] | None
+type Params = Sequence[object] | Mapping[str, object] | None
 _LONG_RANGE = range(-(2**63), 2**63)
 
 

@@ -277,20 +277,20 @@ class Junction:
             term._terms_by_cost if isinstance(term, Junction) and term.is_and and term.terms else [term]
             for term in self.terms
         )
-        return sorted((term for terms in term_lists for term in terms), key=_is_costly)
+        return sorted((*terms for terms in term_lists), key=_is_costly)
 
     def may_match(self, bounds: Bounds) -> bool:
         return (all if self.is_and else any)(term.may_match(bounds) for term in self.terms)
 
 
-Predicate = IsNull | OneOf | Compare | TextMatch | CompareColumns | OneOfRows | Junction
+type Predicate = IsNull | OneOf | Compare | TextMatch | CompareColumns | OneOfRows | Junction
 NEVER = Junction(False)
 
 
 def column_paths(predicate: Predicate) -> set[tuple[str, ...]]:
     """Return the columns and nested fields that a predicate reads."""
     if isinstance(predicate, Junction):
-        return {path for term in predicate.terms for path in column_paths(term)}
+        return {*column_paths(term) for term in predicate.terms}
     if isinstance(predicate, CompareColumns):
         return {predicate.column.path, predicate.other_column.path}
     if isinstance(predicate, OneOfRows):

@@ -86,7 +86,7 @@ class Filter(NamedTuple):
         partition_numbers = [slices[0].partition for slices in slice_lists if slices]
         if len(set(partition_numbers)) < len(partition_numbers):
             return [self.prune(slices, reader) for slices in slice_lists]
-        all_slices = [log_slice for slices in slice_lists for log_slice in slices]
+        all_slices = [*slices for slices in slice_lists]
         pruned_slices = _group_by_partition(self.prune(all_slices, reader))
         return [pruned_slices.get(slices[0].partition, []) if slices else [] for slices in slice_lists]
 
@@ -145,19 +145,16 @@ def _prune_term(
     # The caller has split up each AND, so this is an OR. Keep the offsets that any branch may match.
     if isinstance(term, Junction):
         matching_slices = _group_by_partition(
-            log_slice for branch in term.terms for log_slice in _prune_slices(branch, slices, reader, stored_names)
+            [*_prune_slices(branch, slices, reader, stored_names) for branch in term.terms]
         )
         return [
-            log_slice
+            *intersect(partition_slices, offset_ranges_of(matching_slices.get(partition, ())))
             for partition, partition_slices in partitions.items()
-            for log_slice in intersect(partition_slices, offset_ranges_of(matching_slices.get(partition, ())))
         ]
     if isinstance(term, Compare | OneOf) and term.column.type != pa.float64():
         if column == "_offset":
             return [
-                log_slice
-                for partition_slices in partitions.values()
-                for log_slice in intersect(partition_slices, _matching_ranges(term, int))
+                *intersect(partition_slices, _matching_ranges(term, int)) for partition_slices in partitions.values()
             ]
         if column == "_timestamp":
             time_ranges = _matching_ranges(term, to_us)

@@ -13,7 +13,7 @@ from jjq.model import ValueList, Where, WhereWithLists
 
 MAX_VALUES = 1_000_000  # in all the lists of one filter
 
-Constant = tuple[str, Any]
+type Constant = tuple[str, Any]
 
 # The class of each kind's JSON value.
 _CLASSES: dict[str, type] = {"null": type(None), "boolean": bool, "integer": int, "text": str}

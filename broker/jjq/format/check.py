@@ -21,7 +21,7 @@ from jjq.model import Segment
 
 _CHUNK_BYTES = 8 << 20
 
-ProgressCallback = Callable[[int], None]  # receives the number of newly checked bytes
+type ProgressCallback = Callable[[int], None]  # receives the number of newly checked bytes
 
 
 def ignore_bytes(_: int) -> None:

@@ -8,7 +8,7 @@ import pyarrow as pa
 
 from jjq.columns import compute as pc
 
-FieldPath = tuple[str, ...]
+type FieldPath = tuple[str, ...]
 _NESTED = "_jjq_"  # reserved, so no column's name starts with it
 
 

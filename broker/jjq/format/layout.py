@@ -19,8 +19,8 @@ from jjq.format.fields import statistics_name, walk_fields
 KEY = b"jjq-layout"  # in the footer's custom metadata
 SMALL_FILE_BYTES = 256 << 10  # a smaller file is fetched in one request, so its footer omits KEY
 
-FieldNumbers = tuple[int, ...]
-ByteRange = tuple[int, int]
+type FieldNumbers = tuple[int, ...]
+type ByteRange = tuple[int, int]
 
 
 def join_ranges(ranges: Iterable[ByteRange], gap_bytes: int, max_ranges: int) -> list[ByteRange]:
@@ -32,11 +32,7 @@ def join_ranges(ranges: Iterable[ByteRange], gap_bytes: int, max_ranges: int) ->
     gaps = [(before[1], after[0]) for before, after in pairwise(nonempty_ranges) if after[0] - before[1] > gap_bytes]
     gaps_widest_first = sorted(gaps, key=lambda hole: hole[0] - hole[1])
     widest_gaps = sorted(gaps_widest_first[: max_ranges - 1])
-    edges = (
-        [nonempty_ranges[0][0], *(edge for hole in widest_gaps for edge in hole), nonempty_ranges[-1][1]]
-        if nonempty_ranges
-        else []
-    )
+    edges = [nonempty_ranges[0][0], *(*hole for hole in widest_gaps), nonempty_ranges[-1][1]] if nonempty_ranges else []
     return list(zip(edges[::2], edges[1::2], strict=True))
 
 
@@ -92,7 +88,7 @@ class FieldLayout:
 
         pyarrow cannot select nested fields, so this builds a message that contains only the selected ones.
         """
-        nodes = [node for i in columns for node in range(*self._first_nodes[i : i + 2])]
+        nodes = [*range(*self._first_nodes[i : i + 2]) for i in columns]
         buffers = [range(*self._first_buffers[i : i + 2]) for i in columns]
         chunks = [
             self._stream_head(columns),

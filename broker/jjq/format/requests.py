@@ -223,7 +223,7 @@ def _encode_rows(requests: list[Append], metadata: TopicMetadataSource, version:
     rows = sum(request.rows for request in requests)
     # Broker timestamps are filled in later, so one placeholder is enough.
     broker_stamps = first_request.stamps is None
-    stamps = [0] if broker_stamps else [ts for request in requests for ts in (request.stamps or ())]
+    stamps = [0] if broker_stamps else [*(request.stamps or ()) for request in requests]
     has_only_small_typed_rows = template is None and all(
         request.is_small and request.row_format and request.version == version for request in requests
     )
@@ -234,10 +234,10 @@ def _encode_rows(requests: list[Append], metadata: TopicMetadataSource, version:
             return row_template.encode(stamps[0], (pairs, first_request.values[0]), key)
         system_columns = (
             stamps * rows if broker_stamps else stamps,
-            [key for request in requests for key in request.keys or [None] * request.rows],
-            [pairs for request in requests for pairs in request.headers or [None] * request.rows],
+            [*(request.keys or [None] * request.rows) for request in requests],
+            [*(request.headers or [None] * request.rows) for request in requests],
         )
-        user_columns = zip(*[row for request in requests for row in request.values], strict=True)
+        user_columns = zip(*[*request.values for request in requests], strict=True)
         return metadata.row_codec(version).encode([*system_columns, *user_columns])
     if first_request.batch is not None or first_request.row_format is not None:
         batches = [batch_for(request, schema, version) for request in requests]
@@ -254,14 +254,12 @@ def _encode_rows(requests: list[Append], metadata: TopicMetadataSource, version:
             values = first_request.values
             headers = first_request.headers
         else:
-            keys = [key for request in requests for key in request.keys or ()]
-            values = [value for request in requests for value in request.values]
+            keys = [*(request.keys or ()) for request in requests]
+            values = [*request.values for request in requests]
             headers = None
             if any(request.headers is not None for request in requests):
                 headers = [
-                    pairs
-                    for request in requests
-                    for pairs in ([None] * request.rows if request.headers is None else request.headers)
+                    *([None] * request.rows if request.headers is None else request.headers) for request in requests
                 ]
         if template is not None and rows <= TEMPLATE_ROWS:
             return template.encode(stamps * rows if broker_stamps else stamps, keys, values, headers)

@@ -37,8 +37,8 @@ _NUMBER_FORMATS = {1: "?7x", 8: "b7x", 16: "h6x", 32: "i4x", 64: "q", 128: "16s"
 _FLOAT_FORMATS = {32: "f4x", 64: "d"}
 DECIMAL_CONTEXT = Context(prec=MAX_DIGITS)
 
-HeadersAndRow = tuple[Sequence[tuple[str, bytes | None]] | None, Sequence[Any]]
-HeaderShape = tuple[tuple[str, int], ...] | None  # the names and value lengths
+type HeadersAndRow = tuple[Sequence[tuple[str, bytes | None]] | None, Sequence[Any]]
+type HeaderShape = tuple[tuple[str, int], ...] | None  # the names and value lengths
 
 
 def row_template(schema: pa.Schema) -> SingleRowTemplate | None:

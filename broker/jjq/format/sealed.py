@@ -35,7 +35,7 @@ SEALED_BATCH_BYTES = 4 << 20  # the size of stored batches; larger, to amortise 
 COMPRESSED_ROWS = 4096  # in a small compressed batch; a random read decompresses all of them
 
 # Takes a batch's number. Gives at least the rows that a scan needs of it, as batches with their first offsets.
-Decode = Callable[[int], Iterable[tuple[int, pa.RecordBatch]]]
+type Decode = Callable[[int], Iterable[tuple[int, pa.RecordBatch]]]
 
 
 def sealed_path(directory: Path, uuid: str) -> Path:

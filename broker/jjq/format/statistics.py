@@ -221,4 +221,4 @@ def _arrow_scalar(value: Any, kind: pa.DataType) -> Any:
         return None
 
 
-Outline = list[tuple[int, int, list[Bounds | None]]]  # of each batch of a snapshot: first offset, rows, statistics
+type Outline = list[tuple[int, int, list[Bounds | None]]]  # of each batch of a snapshot: first offset, rows, statistics

@@ -33,7 +33,7 @@ _REREADS = 3
 _MMAP_FROM = 256 << 10  # below this a read is cheaper than a mapping
 PREALLOCATED_ZEROS = bytes(8)  # no message starts with these bytes
 
-Batches = Iterator[tuple[int, pa.RecordBatch]]  # (offset of the first row, physical columns)
+type Batches = Iterator[tuple[int, pa.RecordBatch]]  # (offset of the first row, physical columns)
 
 
 def stream_paths(directory: Path, uuid: str) -> tuple[Path, Path]:

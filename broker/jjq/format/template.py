@@ -31,8 +31,8 @@ _END = struct.Struct("<i")
 _KEY_LENGTHS = 1024  # cached layouts, one per key length rounded up to 8 bytes
 _LONG = struct.Struct("<q")
 
-_Column = tuple[int, Any, Any, Any]  # null count, validity bitmap, offsets and data
-Headers = Sequence[Sequence[tuple[str, bytes | None]] | None]  # of each row
+type _Column = tuple[int, Any, Any, Any]  # null count, validity bitmap, offsets and data
+type Headers = Sequence[Sequence[tuple[str, bytes | None]] | None]  # of each row
 
 
 def _null_column(rows: int) -> _Column:
@@ -231,7 +231,7 @@ class RowsTemplate:
         null_header_values = 0
         header_buffers: tuple[Any, ...] = bytes((rows + 7) // 8), bytes(4 * (rows + 1))
         if headers is not None:
-            pairs = [pair for row_headers in headers if row_headers is not None for pair in row_headers]
+            pairs = [*row_headers for row_headers in headers if row_headers is not None]
             texts = binary_buffers([name.encode() for name, _ in pairs])
             null_header_values, *contents = binary_buffers([content for _, content in pairs])
             header_count = len(pairs)

@@ -37,7 +37,9 @@ _TAG = slice(12, 24)
 _NUMBER = slice(24, 32)
 _NUMBER_LIMIT = 1 << 32
 
-PartitionRemoval = Sequence[int]  # a partition, its first removed offset, its floor and its number of removed records
+type PartitionRemoval = Sequence[
+    int
+]  # a partition, its first removed offset, its floor and its number of removed records
 
 
 class TranslatedPosition(NamedTuple):

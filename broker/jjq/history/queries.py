@@ -45,7 +45,7 @@ class QueryInfo:
     @property
     def sources(self) -> list[ReadTopic]:
         """The topics of the query's jjq sources. A topic that two sources read is listed twice."""
-        return [topic for offsets in self.source_offsets for topic in topics_in(offsets) or ()]
+        return [*(topics_in(offsets) or ()) for offsets in self.source_offsets]
 
     @classmethod
     def from_dict(cls, values: Mapping[str, Any]) -> QueryInfo:

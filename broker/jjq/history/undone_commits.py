@@ -47,7 +47,7 @@ class Undo(NamedTuple):
 
 
 # Returns whether a rollback has the same rows as one of some earlier states.
-RowComparison = Callable[[TableState, Sequence[TableState]], bool]
+type RowComparison = Callable[[TableState, Sequence[TableState]], bool]
 
 
 def find_undo(

@@ -23,7 +23,7 @@ _STATEMENT_ID = re.compile(r"[0-9a-f]{32}")
 _UNSTORABLE_CHARACTER = re.compile(r"[\x00\ud800-\udfff]")
 _MAX_USER_METADATA = 100_000  # characters
 
-ReplacedBy = Literal["id", "time", "original"]  # see `TopicLog.find_replaced`
+type ReplacedBy = Literal["id", "time", "original"]  # see `TopicLog.find_replaced`
 
 
 class EarlierNameUse(NamedTuple):

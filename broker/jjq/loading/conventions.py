@@ -20,8 +20,8 @@ from jjq.loading.options import AmbiguousValue
 from jjq.loading.sources import InputSource
 from jjq.loading.times import ORDER_PATTERNS
 
-ColumnPath = tuple[str, ...]  # a column's name, followed by the lower-case names of nested fields
-EvidenceScan = Callable[[], Iterable[tuple[ColumnPath, pa.Array]]]  # yields blocks of text values
+type ColumnPath = tuple[str, ...]  # a column's name, followed by the lower-case names of nested fields
+type EvidenceScan = Callable[[], Iterable[tuple[ColumnPath, pa.Array]]]  # yields blocks of text values
 
 _DECIMAL_ADVICE = "use --decimal point or --decimal comma"
 _OTHER_SEPARATOR = {".": ",", ",": "."}
@@ -134,12 +134,7 @@ class Conventions:
         other_columns = (
             column for path, column in self._columns.items() if path != excluded_path and "text" not in column.shapes
         )
-        return {
-            separator
-            for column in other_columns
-            if "fraction" in column.shapes
-            for separator in column.proven_separators
-        }
+        return {*column.proven_separators for column in other_columns if "fraction" in column.shapes}
 
     @property
     def has_semicolons(self) -> bool:

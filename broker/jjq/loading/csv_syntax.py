@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 from jjq.loading.text import count_lines
 
-Fields = list[bytes | None]
+type Fields = list[bytes | None]
 
 MAX_FIELDS = 1 << 14  # as in Excel, which can pad every row to this width
 FORMULA_START = r"([\t\r\n]|[\s\p{Z}\p{C}]*[-=+@＝＋－＠])"  # of text that a CSV export prefixes with '

@@ -15,7 +15,7 @@ from jjq.loading.csv_reader import CsvBlock, CsvReader
 from jjq.loading.names import target_names
 from jjq.loading.sources import InputSource
 
-Evidence = Iterator[tuple[ColumnPath, pa.Array]]
+type Evidence = Iterator[tuple[ColumnPath, pa.Array]]
 
 _NUMBER_OR_DATE_START = re.compile(r"\s*[-+−(]?[.,]?\d")
 

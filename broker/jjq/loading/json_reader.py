@@ -176,7 +176,7 @@ def parse_fast(source: InputSource, batch: Documents, schema: pa.Schema, *, exac
     # pyarrow turns a `null` line into a row of nulls, and crashes if all lines are `null`.
     if data.isspace() or _NULL_LINE.search(data):
         return None
-    leaf_types = [kind for field in schema for kind in _leaf_types(field.type)]
+    leaf_types = [*_leaf_types(field.type) for field in schema]
     scales = [kind.scale for kind in leaf_types if pa.types.is_decimal(kind)]
     if scales and (_QUOTED_POINT_OR_THOUSANDS.search(data) or _may_overflow(data, max(scales))):
         return None
@@ -218,7 +218,7 @@ def _may_overflow(data: bytes, scale: int) -> bool:
 
 
 def _leaf_types(kind: pa.DataType) -> list[pa.DataType]:
-    return [leaf for index in range(kind.num_fields) for leaf in _leaf_types(kind.field(index).type)] or [kind]
+    return [*_leaf_types(kind.field(index).type) for index in range(kind.num_fields)] or [kind]
 
 
 def _has_ranges(values: pa.Array, kind: pa.DataType) -> bool:

@@ -103,7 +103,7 @@ def _legacy_leaves(file: Any, metadata: dict[bytes, bytes]) -> dict[str, list[bo
 
 
 def _leaf_types(kind: pa.DataType) -> list[pa.DataType]:
-    return [leaf for field in child_fields(kind) for leaf in _leaf_types(field.type)] or [kind]
+    return [*_leaf_types(field.type) for field in child_fields(kind)] or [kind]
 
 
 def _to_gregorian(numbers: pa.Array, units_in_a_day: int) -> pa.Array:

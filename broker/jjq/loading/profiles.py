@@ -349,7 +349,7 @@ class ColumnProfile:
         """Return whether the keys of an object look like IDs, and its values would fit one type."""
         if not (keys_resemble_ids(self._fields) or keys_rarely_repeat(len(self._fields), self._largest_object)):
             return False
-        value_kinds = {kind for profile in self._fields.values() for kind in profile.kinds}
+        value_kinds = {*profile.kinds for profile in self._fields.values()}
         return len(value_kinds) == 1 or value_kinds <= _NUMBER_KINDS or value_kinds <= _STRING_KINDS
 
     def json_type(self) -> pa.DataType:

@@ -248,11 +248,7 @@ def _json_key(source: InputSource, line: int, document: Any, key: str) -> bytes 
 def _read_json_rows(source: InputSource, schema: pa.Schema, conventions: Conventions) -> Iterator[pa.Table]:
     """Yield JSON objects as tables of `schema`, parsing each batch in bulk if possible and otherwise by row."""
     known_names = set(schema.names)
-    for batch in (
-        smaller_batch
-        for documents in json_reader.document_batches(source)
-        for smaller_batch in documents.split(_MAX_CELLS // len(schema))
-    ):
+    for batch in (*documents.split(_MAX_CELLS // len(schema)) for documents in json_reader.document_batches(source)):
         if (table := json_reader.parse_fast(source, batch, schema)) is not None:
             yield table
             continue

@@ -21,7 +21,7 @@ from jjq.loading.delta import DeltaInput
 from jjq.loading.delta_folder import LocalFolder, TableFolder
 from jjq.loading.options import InputError, ReadOptions
 
-Notify = Callable[[str], None]
+type Notify = Callable[[str], None]
 
 FORMAT_BY_SUFFIX = {
     **dict.fromkeys((".csv", ".tsv"), "csv"),

@@ -17,7 +17,7 @@ from jjq.scans.dividing import Divided
 from jjq.scans.latest import partition_runs
 
 SliceKey = tuple[int, int]  # a slice's partition and end
-SliceEnds = Mapping[int, Sequence[int]]  # ascending, by partition
+type SliceEnds = Mapping[int, Sequence[int]]  # ascending, by partition
 _SEARCH_ROWS = 8 << 20  # of one part
 
 
@@ -51,7 +51,7 @@ def find_matches(
         functools.partial(_find_matches, scan, where, _ends_around(ends, scan.plan()))
         for scan in _divide_search(records, where)
     ]
-    blocks = [block for part_blocks in run_all(store, parts) for block in part_blocks]
+    blocks = [*part_blocks for part_blocks in run_all(store, parts)]
     tally.record(blocks)
     return count_by_slice(ends, blocks)
 
@@ -76,6 +76,6 @@ def _has_match(records: RecordScan, where: Filter, _: WriteStore) -> bool:
 
 
 def _find_matches(records: RecordScan, where: Filter, ends: SliceEnds, _: WriteStore) -> list[ChangedBlock]:
-    runs = (run for batch in records.read_matching(where, ["_offset"]) for run in partition_runs(batch))
+    runs = (*partition_runs(batch) for batch in records.read_matching(where, ["_offset"]))
     removals = (OffsetChanges(partition, rows["_offset"], pa.repeat(True, len(rows))) for partition, rows in runs)
     return list(build_blocks(removals, ends))

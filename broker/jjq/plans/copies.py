@@ -123,7 +123,7 @@ def stage_records(
         stage = stack.enter_context(new_stage())
         size = 0
         previous_partition = None
-        for partition, rows in (run for batch in batches for run in split_by_partition(batch)):
+        for partition, rows in (*split_by_partition(batch) for batch in batches):
             # A stage buffers rows for each of its partitions, so start a new stage to limit the memory in use.
             if partition != previous_partition and size > _STAGE_BYTES:
                 files += stage.finish()

@@ -192,7 +192,7 @@ def _edited_offsets(scratch: Topic, partitions: list[int]) -> Iterator[OffsetCha
     """Yield the offsets of the edited records. Raises InvalidArgument unless they strictly increase."""
     last_offsets: dict[int, pa.Array] = {}
     with scratch.read(columns=[_OFFSET, _IS_DELETE], metadata=["_partition"], partitions=partitions) as batches:
-        for partition, rows in (run for batch in filter(len, batches) for run in partition_runs(batch)):
+        for partition, rows in (*partition_runs(batch) for batch in filter(len, batches)):
             offsets = pa.concat_arrays([last_offsets.get(partition, pa.array([-1])), rows[_OFFSET]])
             if pc.less(offsets[:-1], offsets[1:]).false_count:
                 raise InvalidArgument(

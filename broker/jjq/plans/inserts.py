@@ -54,7 +54,7 @@ def _read_current_rows(
 ) -> Iterable[pa.RecordBatch]:
     metadata = ("_partition", "_offset", KEY)
     if keys.added_count <= _LOOKUP_KEYS:
-        parts = lookup_parts(topic, [key for chunk in keys for key in chunk.to_pylist()])
+        parts = lookup_parts(topic, [*chunk.to_pylist() for chunk in keys])
         return topic.read_table(TableRead(parts, topic.select(columns), metadata, True))
     rows: Iterable[pa.RecordBatch] = topic.read(
         columns=columns, metadata=metadata, partitions=partitions, on_data_loss="skip", latest_by_key=True

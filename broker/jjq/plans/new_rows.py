@@ -46,7 +46,7 @@ def is_in_memory(rows: Any) -> bool:
 
 def _table_from_list(rows: list[Any], schema: pa.Schema) -> pa.Table:
     """Converts rows to a table with the columns and metadata columns that any of them names."""
-    given_names = {name for row in rows for name in as_mapping(row) or ()}
+    given_names = {*(as_mapping(row) or ()) for row in rows}
     metadata = [pa.field(name, kind) for name, kind in METADATA_TYPES.items() if name in given_names]
     if "_headers" in given_names:
         rows = list(map(_with_stored_headers, rows))

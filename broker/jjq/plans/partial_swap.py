@@ -25,7 +25,7 @@ from jjq.plans.target import WriteStore
 from jjq.reports import no_progress
 
 KEEP_RECORD, REMOVE_RECORD, _ADD_RECORD = range(3)  # what a correction does with a record
-LabelledBatch = tuple[pa.RecordBatch, pa.Array]  # records, and one of those values for each
+type LabelledBatch = tuple[pa.RecordBatch, pa.Array]  # records, and one of those values for each
 
 
 def required_keys(name: str, rows: pa.Table, key: Sequence[str]) -> list[pa.Array]:
@@ -59,7 +59,7 @@ def copy_remaining(
     if is_compacted(topic):
         keys = pa.chunked_array([batch["_key"] for batch in quiet_records.read_matching(where, ["_key"])], pa.binary())
         labelled_batches = _label_records(quiet_records.read(["_key", *where.stored_names.values()]), where)
-        dated_keys = (chunk for rows in dated_rows.values() for chunk in rows["_key"].chunks)
+        dated_keys = (*rows["_key"].chunks for rows in dated_rows.values())
         new_keys = itertools.chain(dated_keys, appended_keys)
         check_no_stale_values(topic, labelled_batches, keys.drop_null().unique(), new_keys)
         if not is_in_order:
@@ -70,9 +70,7 @@ def copy_remaining(
     copy_records(store, draft, records, files, removed_counts, lambda _: rewrite, before_fill=send_tally)
     if dated_rows:
         target = store.topic(draft)
-        stage_records(
-            store.stage, target, (batch for rows in dated_rows.values() for batch in rows.to_batches()), files
-        )
+        stage_records(store.stage, target, (*rows.to_batches() for rows in dated_rows.values()), files)
         row_counts = {partition: len(rows) for partition, rows in dated_rows.items()}
         record_backdated(target, row_counts, if_carried=is_in_order)
     return removed_counts.total()
@@ -122,7 +120,7 @@ def _has_later_record(records: RecordScan, where: Filter, dated_rows: Mapping[in
 def _partition_and_sort(topic: Topic, batches: Sequence[pa.RecordBatch]) -> dict[int, pa.Table]:
     """Route new rows to their partitions, and return each partition's rows sorted by `_timestamp`."""
     routed_batches: dict[int, list[pa.RecordBatch]] = {}
-    for given_partition, rows in (run for batch in batches for run in split_by_partition(batch)):
+    for given_partition, rows in (*split_by_partition(batch) for batch in batches):
         table = pa.Table.from_batches([rows if given_partition is None else rows.drop_columns("_partition")])
         fixed_partition = None if given_partition is None else topic.check_partition(given_partition)
         for partition, batch in route_rows(topic, table, fixed_partition, 0):

@@ -205,7 +205,7 @@ class Restore:
                 lookup._replace(
                     end=self.end_offsets[lookup.partition], lineage=self._end_positions[lookup.partition].lineage
                 )
-                for lookup in lookup_parts(topic, [key for chunk in keys for key in chunk.to_pylist()])
+                for lookup in lookup_parts(topic, [*chunk.to_pylist() for chunk in keys])
             ]
             yield from keys.select(topic.read_table(TableRead(lookups, topic.select(None), COPIED_METADATA)))
             return

@@ -63,7 +63,7 @@ class SegmentRewrite:
                 stage_records(store.stage, self.draft, measured(self.rewrite(scan)), result.files[-1])
         except BaseException:
             with contextlib.suppress(JjqError):  # maintenance removes leftovers
-                store.discard([file for files in result.files for file in files])
+                store.discard([*files for files in result.files])
             raise
         return result
 
@@ -196,7 +196,7 @@ def plan_copy_passes[Item](
         yield reused_items, []
 
     for step in itertools.zip_longest(*map(steps, partitions), fillvalue=(list[Item](), list[Item]())):
-        yield [item for reused_items, _ in step for item in reused_items], [run for _, run in step]
+        yield [*reused_items for reused_items, _ in step], [run for _, run in step]
 
 
 def _split_into_requests(draft_files: Sequence[StagedFile | Slice]) -> Iterator[list[StagedFile | Slice]]:

@@ -28,7 +28,7 @@ class RowSummary(NamedTuple):
 
     @classmethod
     def combine(cls, summaries: Iterable[RowSummary]) -> RowSummary:
-        return cls(*([item for items in field for item in items] for field in zip(*summaries, strict=True)))
+        return cls(*([*items for items in field] for field in zip(*summaries, strict=True)))
 
     @property
     def key_bytes(self) -> int:

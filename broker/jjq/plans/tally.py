@@ -44,7 +44,7 @@ class ChangeTally:
         if is_compacted(records.topic) or base_snapshots:
             self._draft.begin_copy(summaries, self._point.removed, self._is_strict)
             return
-        blocks = [block for partition_blocks in self._blocks.values() for block in partition_blocks]
+        blocks = [*partition_blocks for partition_blocks in self._blocks.values()]
         *earlier_groups, last_group = group_by_size(blocks, min(_REQUEST_BYTES, self._draft._log.append_bytes // 2))
         for group in earlier_groups:
             self._draft.add_changed_blocks(group)

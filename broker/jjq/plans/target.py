@@ -15,7 +15,7 @@ from jjq.plans.preconditions import Precondition, check_same_table
 
 DATABASE_BYTES = 8 << 20  # of one commit; a shared store gets larger ones as objects
 
-StageOwner = tuple[str, int] | None  # the writer and batch, by which maintenance recognises abandoned files
+type StageOwner = tuple[str, int] | None  # the writer and batch, by which maintenance recognises abandoned files
 
 
 class WriteStore(Protocol):

@@ -12,7 +12,7 @@ import uuid
 from collections.abc import Callable, Iterator, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeVar
+from typing import Any
 
 from jjq.api.topic import Topic
 from jjq.errors import JjqError
@@ -22,8 +22,7 @@ from jjq.plans.statements import end_statement, in_statement
 from jjq.plans.target import WriteStore
 from jjq.scans.dividing import Divided
 
-Result = TypeVar("Result")
-Work = Callable[[WriteStore], Result]
+type Work[Result] = Callable[[WriteStore], Result]
 Cluster = Callable[[Sequence[bytes]], Sequence[bytes]]  # passes each payload to `run_payload`, in any process
 MIN_SENT_PARTS = 3  # fewer end sooner in a loop
 _NO_PYTHON = pickle.dumps((None, "an executor cannot start Python with jjq"))  # stands for an empty reply

@@ -11,7 +11,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import psycopg
 from psycopg.conninfo import timeout_from_conninfo
@@ -24,8 +24,6 @@ from jjq.errors import InvalidArgument, JjqError, StoreClosed, StoreError, Store
 from jjq.postgres.connection import Connection, NoReply, ReplyTimes, Unconfirmed
 from jjq.postgres.hosts import HEAD_START_S, Hosts
 from jjq.postgres.url import DatabaseUrl
-
-Result = TypeVar("Result")
 
 # SQLSTATE codes raised by the functions in schema.sql
 NEW_SERVER = "JQ001"
@@ -268,7 +266,7 @@ class Database:
             self._distrusted_at = time.monotonic()
         return is_suspect
 
-    def call(
+    def call[Result](
         self,
         work: Callable[[Connection], Result],
         *,

@@ -26,11 +26,11 @@ from jjq.history.failovers import Failover
 from jjq.model import is_id
 from jjq.postgres import replication, sql
 from jjq.postgres.connection import Connection
-from jjq.postgres.database import NEW_SERVER, Database, Result
+from jjq.postgres.database import NEW_SERVER, Database
 from jjq.postgres.lock_queue import queue_for
 from jjq.storage.lifecycle import keeping_format
 
-Row = tuple[Any, ...]
+type Row = tuple[Any, ...]
 MIN_SERVER = 13
 BULK_REPLY_S = 600.0  # statements on a whole catalog are slow
 _RESTARTS = 5
@@ -457,7 +457,7 @@ class PostgresDriver:
             finally:
                 self._enclosing.transaction = outer_transaction
 
-    def retry(self, transaction: Callable[[], Result]) -> Result:
+    def retry[Result](self, transaction: Callable[[], Result]) -> Result:
         """Runs a transaction again if a lost connection rolled it back. Beginning it waits for the server."""
         for _ in range(_RESTARTS if self._enclosing.transaction is None else 0):
             try:

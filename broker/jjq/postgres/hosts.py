@@ -23,7 +23,7 @@ from psycopg.conninfo import conninfo_attempts
 from jjq.postgres.connection import Connection
 
 HEAD_START_S = 2.0
-Parameters = dict[str, Any]  # for libpq
+type Parameters = dict[str, Any]  # for libpq
 
 
 class Hosts:

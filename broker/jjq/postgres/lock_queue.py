@@ -5,11 +5,8 @@ import os
 import threading
 import weakref
 from collections.abc import Callable, Hashable
-from typing import TypeVar
 
 from jjq.errors import JjqError
-
-Result = TypeVar("Result")
 
 
 class LockQueue:
@@ -17,7 +14,7 @@ class LockQueue:
         self._mutex = threading.RLock()
         self._failure: JjqError | None = None
 
-    def wait(self, take_lock: Callable[[], Result]) -> Result:
+    def wait[Result](self, take_lock: Callable[[], Result]) -> Result:
         """Calls `take_lock` once the earlier waiters have finished.
 
         If `take_lock` fails, the calls that are queued behind it raise the same error. Otherwise each of them would

@@ -6,7 +6,6 @@ import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TypeVar
 
 import pyarrow as pa
 
@@ -27,7 +26,6 @@ from jjq.storage.reused_files import ReusedFile
 from jjq.storage.upkeep import Rewrite
 from jjq.system import files, scratch
 
-Result = TypeVar("Result")
 _clean_up_once = functools.cache(scratch.remove_abandoned)  # maintenance may always run on another machine
 
 
@@ -128,7 +126,7 @@ class Bucket:
     def discard_statement(self, statement_id: str) -> None:
         upload_owners.abort_statement(self._driver, statement_id)
 
-    def with_objects(self, read: Callable[[ObjectStore], Result]) -> Result:
+    def with_objects[Result](self, read: Callable[[ObjectStore], Result]) -> Result:
         """Calls `read` with the object store, and again if it fails because another process has moved the data."""
         cached_store = self._recent_objects()
         try:

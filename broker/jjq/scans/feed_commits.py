@@ -55,7 +55,7 @@ def _version_pages(topic: TableSource, after: Mapping[int, int], *, with_times: 
 
 def versions_after(topic: TableSource, offsets: Mapping[int, int]) -> Iterator[FeedVersion]:
     """The versions that have records from these offsets on, oldest first."""
-    yield from (version for page in _version_pages(topic, offsets) for version in page.later_versions)
+    yield from (*page.later_versions for page in _version_pages(topic, offsets))
 
 
 def round_up_to_version(topic: TableSource, end_offsets: Mapping[int, int]) -> dict[int, int]:

@@ -22,7 +22,7 @@ from jjq.scans.feed_route import FeedRoutes, records_are_rows
 from jjq.scans.source import TableSource
 from jjq.start import At
 
-FeedBoundary = int | At | ReadPoint  # an int is a version
+type FeedBoundary = int | At | ReadPoint  # an int is a version
 
 
 class _Period(NamedTuple):

@@ -19,7 +19,7 @@ from jjq.scans.scan import Scan
 from jjq.scans.source import LogAccess, TableSource
 from jjq.start import At, parse_for
 
-_Boundary = FeedBoundary | TopicPositions
+type _Boundary = FeedBoundary | TopicPositions
 
 
 def find_route(
@@ -151,7 +151,7 @@ def _check_partitions(topic: TableSource, route: Sequence[Stretch], partitions: 
     """Raises InvalidArgument for a partition that no topic of the route has. A replacement may have removed some."""
     if partitions is None:
         return
-    former_partitions = {p for stretch in route if stretch.end is not None for p in stretch.end.partitions}
+    former_partitions = {*stretch.end.partitions for stretch in route if stretch.end is not None}
     if len(set(partitions)) < len(partitions):
         raise InvalidArgument("a partition is named twice")
     topic.check_partitions([p for p in partitions if p not in former_partitions])

@@ -41,7 +41,7 @@ from jjq.scans.reverted_topics import point_in_copy
 from jjq.scans.scan import Part, Scan
 from jjq.scans.source import LogAccess, TableSource
 
-Batches = Iterator[pa.RecordBatch]
+type Batches = Iterator[pa.RecordBatch]
 
 
 class Feed(NamedTuple):

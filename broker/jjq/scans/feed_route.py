@@ -25,7 +25,7 @@ from jjq.scans.feed_commits import changes_gone_error
 from jjq.scans.past import Gap
 from jjq.scans.source import TableSource
 
-Authorize = Callable[[str], object]  # takes the ID of a replaced topic, and refuses by raising
+type Authorize = Callable[[str], object]  # takes the ID of a replaced topic, and refuses by raising
 _FIRST_PAGE = 8  # versions
 _HISTORY_ADVICE = "the setting `history` says how long replaced topics stay"
 

@@ -47,9 +47,7 @@ def read_filtered(topic: TableSource, request: TableRead, condition: Where) -> I
         ranges = [part for part in request.parts if part.spans]
         logs = log.slices([(part, part.spans[0][0], part.end) for part in ranges])
         parts = [Part(topic.id, part, False, log=slices) for part, slices in zip(ranges, logs, strict=True)]
-        pruned_slices = [
-            log_slice for division in divide(topic, parts, where, math.inf) for log_slice in division.pieces
-        ]
+        pruned_slices = [*division.pieces for division in divide(topic, parts, where, math.inf)]
         filter_columns = (
             select_field_paths(user_schema, (), column_paths(predicate)),
             [name for name in filter_names if name in METADATA_TYPES],

@@ -32,8 +32,8 @@ from jjq.reports import COPY_LOSES
 from jjq.start import At, parse_for
 
 # The arguments are the slices, the columns and the metadata.
-ReadSlices = Callable[[Sequence[Slice], pa.Schema, Sequence[str]], Iterator[pa.RecordBatch]]
-Changes = tuple[pa.Array, ...]  # keys, offsets and, with `sequence_by`, that column
+type ReadSlices = Callable[[Sequence[Slice], pa.Schema, Sequence[str]], Iterator[pa.RecordBatch]]
+type Changes = tuple[pa.Array, ...]  # keys, offsets and, with `sequence_by`, that column
 
 # The limit on distinct keys and their offsets. Removing duplicates takes up to twelve times as much memory.
 MAX_WINNER_BYTES = 30 << 20
@@ -181,7 +181,7 @@ def by_partition(
             yield group[0], read
             continue
         buffered_batches: dict[int, list[pa.RecordBatch]] = {}
-        for batch in read([log_slice for member in group for log_slice in member], columns, metadata):
+        for batch in read([*member for member in group], columns, metadata):
             for partition, rows in partition_runs(batch):
                 buffered_batches.setdefault(partition, []).append(rows)
         for partition_slices in group:

@@ -25,7 +25,7 @@ from jjq.scans.scan import Scan
 from jjq.scans.source import TableSource
 from jjq.start import At, Last, parse_for
 
-CheckLineage = Callable[[int, int, int], int | None]  # as `TopicReader.check_lineage`
+type CheckLineage = Callable[[int, int, int], int | None]  # as `TopicReader.check_lineage`
 _log = logging.getLogger("jjq.topic")
 
 

@@ -376,7 +376,7 @@ def check_keys_stay(log: LogAccess, parts: Sequence[Part]) -> None:
         check_parts(log.topic, [part.rows for part in parts], log.topic.read_table, log.skip)
     else:
         read = latest.read_before(latest.times_of(part.rows for part in parts), log.read)
-        latest.check_placement(log.topic, [log_slice for part in parts for log_slice in part.log or ()], read)
+        latest.check_placement(log.topic, [*(part.log or ()) for part in parts], read)
 
 
 def lookup_parts(topic: TopicState, keys: Iterable[bytes]) -> list[TablePart]:

@@ -111,7 +111,7 @@ def read_planned_parts(
             request = TableRead(ranges, user, tuple(metadata), log.skip, False, target_bytes, deletes)
             batches = _read_current_rows(log, run, request)
         else:
-            slices = [log_slice for part in run for log_slice in _slices_after_base(part)]
+            slices = [*_slices_after_base(part) for part in run]
             batches = log.read(slices, user, metadata)
         yield from filter(len, batches)
 
@@ -124,11 +124,11 @@ def _slices_after_base(part: Part) -> list[Slice]:
 def _merge_from_log(log: PlannedLog, parts: Sequence[Part], request: TableRead) -> Iterator[pa.RecordBatch]:
     return read_latest(
         log.topic,
-        [log_slice for part in parts for log_slice in part.log or ()],
+        [*(part.log or ()) for part in parts],
         latest.read_before(latest.times_of(request.parts), log.read),
         request.user,
         request.metadata,
-        candidates=[log_slice for part in parts for log_slice in intersect(part.log or (), part.rows.spans)],
+        candidates=[*intersect(part.log or (), part.rows.spans) for part in parts],
         skip_keyless=request.skip,
         keep_deletes=request.deletes,
         target_bytes=request.target_bytes,
@@ -280,7 +280,7 @@ def in_order_of(parts: Sequence[Part], reads: Sequence[Iterator[pa.RecordBatch]]
     if len(parts) < 2 or len(reads) < 2:
         return itertools.chain(*reads)
     rank = {part.rows.partition: index for index, part in enumerate(parts)}
-    runs = [(run for batch in read for run in latest.partition_runs(batch)) for read in reads]
+    runs = [(*latest.partition_runs(batch) for batch in read) for read in reads]
     return (rows for _, rows in heapq.merge(*runs, key=lambda run: rank[run[0]]))
 
 

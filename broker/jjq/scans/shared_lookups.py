@@ -81,7 +81,7 @@ def _get_many_alone(lookup: Lookup) -> pa.Table:
 def _encode_keys(calls: Sequence[Call[Lookup]]) -> dict[Call[Lookup], list[bytes]]:
     """Returns the record keys of each call. A call with an invalid key gets its error instead."""
     with contextlib.suppress(InvalidArgument):
-        all_keys = [key for call in calls for key in call.argument.keys]
+        all_keys = [*call.argument.keys for call in calls]
         record_keys = iter(row_keys.encode_each(calls[0].argument.topic, all_keys))
         return {call: [next(record_keys) for _ in call.argument.keys] for call in calls}
     keys_by_call = {}
@@ -99,7 +99,7 @@ def _look_up(calls: Sequence[Call[Lookup]]) -> tuple[pa.Table, dict[Call[Lookup]
     metadata = lookup.topic._metadata_of(lookup.metadata)
     metadata_with_key = tuple(dict.fromkeys((*metadata, "_key")))
     keys_by_call = _encode_keys(calls)
-    distinct_keys = binary_array(list({key for keys in keys_by_call.values() for key in keys}))
+    distinct_keys = binary_array(list({*keys for keys in keys_by_call.values()}))
     skip = skips_loss(lookup.on_data_loss)
     found_rows = current_rows(lookup.topic, distinct_keys, lookup.columns, metadata_with_key, skip=skip)
     rows = found_rows.table()
@@ -122,7 +122,7 @@ def _get_together(calls: Sequence[Call[Lookup]]) -> None:
     with halving_on_error(calls):
         rows, numbers_by_call = _look_up(calls)
         # A row is repeated for each of its callers, since they may change their results.
-        rows = _take_rows(rows, [number for numbers in numbers_by_call.values() for number in numbers])
+        rows = _take_rows(rows, [*numbers for numbers in numbers_by_call.values()])
         values = iter(to_values(rows, calls[0].argument.topic.schema is None))
         for call, numbers in numbers_by_call.items():
             call.outcome = next(values) if numbers else None

@@ -6,7 +6,7 @@ import logging
 from abc import abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 import pyarrow as pa
 
@@ -22,7 +22,6 @@ from jjq.format.statistics import Outline
 from jjq.history.versions import FeedPage
 from jjq.model import PartitionOffsets, PastState, Slice, TablePart, TableRead, TableSnapshot, TopicRow, visible_name
 
-Result = TypeVar("Result")
 _logger = logging.getLogger("jjq.topic")
 _RAW_METADATA = ("_partition", "_offset", "_timestamp", "_key")
 
@@ -167,7 +166,7 @@ class TableSource(TopicState):
         self._first_row = None
         return self
 
-    def _on_one_topic(self, call: Callable[[], Result], *, may_switch: bool = False) -> Result:
+    def _on_one_topic[Result](self, call: Callable[[], Result], *, may_switch: bool = False) -> Result:
         """Runs a read, and repeats it if the handle switches to a successor meanwhile.
 
         If the read raises TopicDeleted, `may_switch` lets the handle switch. A consumer's handle always tries to switch.
@@ -185,7 +184,7 @@ class TableSource(TopicState):
                 if self._log is log:
                     return result
 
-    def _with_all_partitions(self, plan: Callable[[], Result]) -> Result:
+    def _with_all_partitions[Result](self, plan: Callable[[], Result]) -> Result:
         """Calls `plan` until the partition count is stable, so that no commit's rows in new partitions are missed."""
         while True:
             count = self.partitions

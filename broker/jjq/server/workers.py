@@ -5,9 +5,7 @@ import enum
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import ContextVar
-from typing import Any, TypeVar
-
-Result = TypeVar("Result")
+from typing import Any
 
 LARGE_WRITE_BYTES = 128 << 10  # a shared store may upload such a batch, once it is encoded
 
@@ -40,7 +38,7 @@ class Workers(ThreadPoolExecutor):
         super().__init__(count, name)
         self._pools = {kind: ThreadPoolExecutor(count, name) for kind in WorkKind}
 
-    def submit(self, call: Callable[..., Result], /, *arguments: Any, **keywords: Any) -> Future[Result]:
+    def submit[Result](self, call: Callable[..., Result], /, *arguments: Any, **keywords: Any) -> Future[Result]:
         return self._pools[work_kind.get()].submit(call, *arguments, **keywords)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:

@@ -29,7 +29,7 @@ from jjq.model import Segment
 from jjq.storage.bucket.reader import READ_AHEAD_BYTES, ColdReader
 from jjq.storage.decoded_cache import CacheUse, DecodedCache, SegmentUsage
 from jjq.storage.disk_cache import DISK
-from jjq.storage.reader import File, LogReader
+from jjq.storage.reader import LogReader
 from jjq.storage.upkeep import Batches
 from jjq.system import descriptors
 from jjq.system.descriptors import READERS
@@ -71,7 +71,9 @@ class CacheAccess:
         self._is_consumer = is_consumer
         self.has_missed = False
 
-    def file(self, reader: LogReader, partition: int, segment: Segment, open_file: Callable[[], File]) -> File:
+    def file[File: (SealedReader, StreamReader)](
+        self, reader: LogReader, partition: int, segment: Segment, open_file: Callable[[], File]
+    ) -> File:
         file, was_opened = self._hot_store.file(reader, partition, segment, open_file)
         self.has_missed |= was_opened
         if isinstance(file, ColdReader) and self._is_consumer:
@@ -164,7 +166,7 @@ class HotStore:
 
     # Lookup and eviction
 
-    def file(
+    def file[File: (SealedReader, StreamReader)](
         self, reader: LogReader, partition: int, segment: Segment, open_file: Callable[[], File]
     ) -> tuple[File, bool]:
         """Returns a segment's open file, and whether this call had to open it."""
@@ -338,7 +340,7 @@ class HotStore:
             released_partitions = {
                 (entry.reader, entry.partition) for entry in self._entries.values() if pins in entry.pinned_by
             }
-            for uuid in [uuid for uuids in pins.segments.values() for uuid in uuids]:
+            for uuid in [*uuids for uuids in pins.segments.values()]:
                 self._unpin_locked(pins, uuid)
                 entry = self._entries.get(uuid)
                 if entry is not None and not entry.pinned_by:
@@ -351,7 +353,7 @@ class HotStore:
                     and (entry.reader, entry.partition) in released_partitions
                 ):
                     del self._entries[uuid]
-            self.decoded.forget({uuid for uuids in pins.segments.values() for uuid in uuids} - self._entries.keys())
+            self.decoded.forget({*uuids for uuids in pins.segments.values()} - self._entries.keys())
             pins.segments.clear()
             pins.prefetch_offsets.clear()
 

@@ -145,7 +145,7 @@ class Cluster:
         if self._is_absent():
             self._returned_at = time.monotonic()
         self._refreshed_at = time.monotonic()
-        for session_id in {session for body in bodies for session in body.get("retired", ())}:
+        for session_id in {*body.get("retired", ()) for body in bodies}:
             self.end_session(session_id)
 
     def _run(self, entry: RegistryEntry, describe: Callable[[], BrokerInfo]) -> None:

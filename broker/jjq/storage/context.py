@@ -158,7 +158,7 @@ class Context:
                 row.id, max(row.partitions, tail.partitions if cache and (tail := cache.tail) else 0)
             )
 
-        return self.listen_to(lambda: [key for topic in topics() for key in keys_of(topic.row)], channel, topic_list)
+        return self.listen_to(lambda: [*keys_of(topic.row) for topic in topics()], channel, topic_list)
 
     def listen_to(
         self, partitions: Callable[[], Collection[PartitionKey]], channel: int | None = None, topic_list: bool = False

@@ -166,7 +166,7 @@ class SegmentLocation(NamedTuple):
 
 
 # Returns a segment's cached stream reader, and calls its argument to open one if there is none.
-StreamCache = Callable[[Callable[[], StreamReader]], StreamReader]
+type StreamCache = Callable[[Callable[[], StreamReader]], StreamReader]
 
 
 class LiveSegments(Protocol):

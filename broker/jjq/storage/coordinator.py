@@ -10,7 +10,7 @@ from jjq.system.notification import Listener
 
 RETRY_S = 0.05  # between attempts to take a lock
 # "seal" and "merge" are claimed by partition, "table" and "rewrite" by topic, and "cleanup" for the whole store.
-Duty = Literal["seal", "merge", "table", "rewrite", "cleanup"]
+type Duty = Literal["seal", "merge", "table", "rewrite", "cleanup"]
 
 
 @contextmanager

@@ -34,7 +34,7 @@ _PARSERS: tuple[tuple[Callable[[pa.DataType], bool], Callable[[str], Any]], ...]
     (pa.types.is_boolean, lambda text: text == "True"),
 )
 
-FileBounds = dict[str, Bounds | None]  # one file's statistics, by column
+type FileBounds = dict[str, Bounds | None]  # one file's statistics, by column
 
 
 def copied_columns(physical: pa.Schema) -> dict[str, Callable[[str], Any]]:
@@ -80,10 +80,7 @@ def narrow_slices(
         for_each_file(narrow_slice, [log_slice for log_slice, verdict in verdicts if verdict is None])
     )
     return [
-        subslice
-        for log_slice, verdict in verdicts
-        if verdict is not False
-        for subslice in ([log_slice] if verdict else next(narrowed_slices))
+        *([log_slice] if verdict else next(narrowed_slices)) for log_slice, verdict in verdicts if verdict is not False
     ]
 
 
@@ -161,7 +158,7 @@ class FileStatistics:
             return []
         if self._is_remote:
             return self._driver.rows("statistics_of_files", uuids=list(uuids), names=list(names))
-        return [row for uuid, name in keys for row in self._driver.rows("statistics_of_file", uuid=uuid, name=name)]
+        return [*self._driver.rows("statistics_of_file", uuid=uuid, name=name) for uuid, name in keys]
 
 
 def _has_field(schema: pa.Schema, name: str) -> bool:

@@ -8,13 +8,10 @@ import contextlib
 import contextvars
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from jjq.base.blocking import before_blocking
 from jjq.errors import StoreClosed, StoreReadOnly
-
-Key = TypeVar("Key")
-Value = TypeVar("Value")
 
 _keeps_format = contextvars.ContextVar("keeps_format", default=False)
 
@@ -78,7 +75,7 @@ class Lifecycle:
         return self.pending_upgrade is not None
 
 
-class OnFirstUse(dict[Key, Value]):
+class OnFirstUse[Key, Value](dict[Key, Value]):
     """Calls `add`, which inserts and returns the value, for a missing key. A dict keeps lookups cheap for pushes."""
 
     def __init__(self, add: Callable[[Key], Value]) -> None:

@@ -24,7 +24,7 @@ def probe_slices(slices: Sequence[Slice], probe: Probe, open_file: OpenFile) -> 
             matches[log_slice] = [log_slice.part(*bounds) for bounds in search.find_ranges(log_slice, get_file())]
         if search.is_futile:
             break
-    return [match for log_slice in slices for match in matches.get(log_slice, [log_slice])]
+    return [*matches.get(log_slice, [log_slice]) for log_slice in slices]
 
 
 class _MatchSearch:

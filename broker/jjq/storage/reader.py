@@ -8,7 +8,7 @@ import copy
 import functools
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import replace
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import pyarrow as pa
 
@@ -37,13 +37,13 @@ from jjq.storage.upkeep import Batches
 
 LOST = "lost"  # the segment kind for records that repair could not recover
 
-File = TypeVar("File", SealedReader, StreamReader)
-
 
 class SegmentCache(Protocol):
     """A cache of open files and verified batches. Callers must not close the files that it returns."""
 
-    def file(self, reader: LogReader, partition: int, segment: Segment, open_file: Callable[[], File]) -> File: ...
+    def file[File: (SealedReader, StreamReader)](
+        self, reader: LogReader, partition: int, segment: Segment, open_file: Callable[[], File]
+    ) -> File: ...
 
     def scan(
         self, log: Hashable, sealed: SealedReader, start: int, end: int, columns: FieldNumbers | None, target_bytes: int
@@ -195,9 +195,9 @@ class LogReader:
         """Pairs one offset of each given partition with its record's timestamp."""
         ranges = [OffsetRange(partition, offset, offset + 1) for partition, offset in offsets.items()]
         reader = self.pinned(ranges)
-        slices = [log_slice for bounds in ranges for log_slice in reader.plan(*bounds)]
+        slices = [*reader.plan(*bounds) for bounds in ranges]
         batches = reader.read(slices, pa.schema([]), ("_timestamp",), 1)
-        times = [time for batch in batches for time in batch.column(0).view(pa.int64()).to_pylist()]
+        times = [*batch.column(0).view(pa.int64()).to_pylist() for batch in batches]
         return {bounds.partition: (bounds.start, time) for bounds, time in zip(ranges, times, strict=True)}
 
     def _seek_from(self, partition: int, segment: Segment | None, ts: int, closed: bool) -> int | None:
@@ -218,11 +218,7 @@ class LogReader:
     def segment_infos(self, partitions: Sequence[int]) -> list[SegmentInfo]:
         """Every segment of these partitions, oldest first within each."""
         listings = zip(partitions, self.source.list_segments(partitions), strict=True)
-        return [
-            info
-            for partition, listing in listings
-            for info in describe_segments(self.topic, self.source, partition, *listing)
-        ]
+        return [*describe_segments(self.topic, self.source, partition, *listing) for partition, listing in listings]
 
     def plan(
         self, partition: int, start: int, end: int, *, lineage: int | None = None, skip_lost: bool = False
@@ -372,7 +368,7 @@ class LogReader:
             if any(log_slice.cold_url for log_slice in slices)
             else map(narrow_slice, slices)
         )
-        return [log_slice for group in groups for log_slice in group]
+        return [*group for group in groups]
 
     def _open(self, partition: int, segment: Segment) -> SealedReader:
         return self._sealed_reader(partition, segment, self._cache)

@@ -14,7 +14,7 @@ from jjq.errors import StoreError
 
 # Frees space until the given test passes, nothing more can be freed, or the event is set.
 # Obsolete files are removed even if the event is already set.
-Reclaim = Callable[[Callable[[], bool], threading.Event], None]
+type Reclaim = Callable[[Callable[[], bool], threading.Event], None]
 
 
 class WritePurpose(enum.Enum):

@@ -27,7 +27,7 @@ class Directory(NamedTuple):
     path: Path
 
 
-SyncTarget = int | Path | Directory  # a file is given by its descriptor or its path
+type SyncTarget = int | Path | Directory  # a file is given by its descriptor or its path
 
 
 class Sync:

@@ -130,9 +130,7 @@ class _CutoffSearch:
                 block for scan in self._scans.values() for block in scan.pieces if block.start >= scan.log_start
             ]
             files = sorted(file[:3] for file in self._choose_best(self._log_candidates(log_slices, batches=False)))
-            best_slices = [
-                block for p, start, end in files for block in intersect(self._scans[p].pieces, [(start, end)])
-            ]
+            best_slices = [*intersect(self._scans[p].pieces, [(start, end)]) for p, start, end in files]
             yield from self._log_candidates(best_slices, batches=True)
             yield from self._snapshot_candidates()
 

@@ -50,9 +50,8 @@ def _leaf_nodes(nodes: Sequence[Node]) -> Iterator[Node]:
 def all_of(predicates: Iterable[Predicate]) -> Predicate:
     """Return a flat conjunction, without the IS NOT NULL that Spark adds for each compared column."""
     terms = [
-        term
+        *(predicate.terms if isinstance(predicate, Junction) and predicate.is_and else [predicate])
         for predicate in predicates
-        for term in (predicate.terms if isinstance(predicate, Junction) and predicate.is_and else [predicate])
     ]
     implied_checks = [IsNull(term.column, True) for term in terms if isinstance(term, Compare | OneOf | TextMatch)]
     terms = [term for term in terms if term not in implied_checks]

@@ -262,7 +262,7 @@ def _with_layout(first_use: FirstUse, options: SourceOptions, unpruned_rows: Row
             for offsets, start, end in zip(topic.offsets, topic.start, topic.end, strict=True)
         ]
         return replace(first_use, layout=layouts.by_offsets(options, bounds, ()))
-    slices = [task_slice for task in tasks for task_slice in task.value]
+    slices = [*task.value for task in tasks]
     size = sum(task_slice.bytes for task_slice in slices)
     count = sum(task_slice.end - task_slice.start for task_slice in slices)
     is_small = size <= _SMALL_BYTES and count <= _SMALL_ROWS and not options.push_down_predicate

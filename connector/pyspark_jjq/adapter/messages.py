@@ -2,7 +2,7 @@
 
 from typing import Any, Literal, TypedDict
 
-Json = dict[str, Any]
+type Json = dict[str, Any]
 SchemaText = str  # the JSON of a StructType
 
 

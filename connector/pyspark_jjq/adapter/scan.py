@@ -41,7 +41,7 @@ from pyspark_jjq.read.scans import await_ending
 from pyspark_jjq.read.table_tasks import split_bytes
 from pyspark_jjq.stores import TopicView, pinned_topic, view_of, with_retries
 
-EndPositions = Sequence[Sequence[int]]  # the end offset and lineage of each partition
+type EndPositions = Sequence[Sequence[int]]  # the end offset and lineage of each partition
 
 _GUESSED_BYTES = 20  # of a value whose length varies
 _MAX_SIZED_TOPICS = 8  # the estimate samples each
@@ -140,7 +140,7 @@ class QueryReader(BatchReader):
         if may_pack and self.cores and len(tasks) > self.cores:
             # A task that spans several partitions fetches them concurrently, and pays Spark's overhead once.
             options = replace(self.options, min_partitions=max(self.cores, self.options.min_partitions or 1))
-            slices = [block for task in tasks for block in task.value]
+            slices = [*task.value for task in tasks]
             packed_tasks = cast(list[SlicePartition], input_partitions(options, [slices], self._read_share))
             if len(packed_tasks) < len(tasks):
                 tasks = packed_tasks
@@ -171,7 +171,7 @@ class QueryReader(BatchReader):
         if self.options.live_read or len(self._topic_ids) > _MAX_SIZED_TOPICS:
             return None
         slice_groups, table_scans, route_tasks = with_retries(self._plan)
-        route_slices = [route_slice for task in route_tasks for route_slice in task.value]
+        route_slices = [*task.value for task in route_tasks]
         if len({route_slice.topic_id for route_slice in route_slices}) > _MAX_SIZED_TOPICS:
             return None
         planned_topic_ids = {group[0].topic_id for group in slice_groups if group} | {

@@ -27,7 +27,7 @@ from pyspark_jjq.write.checkpoints import location_digest
 
 log = logging.getLogger("jjq.spark")
 
-Json = dict[str, object]
+type Json = dict[str, object]
 
 
 class AdapterStream(ResumingStreamReader):

@@ -28,7 +28,7 @@ class SavedTypes:
         except jjq.TopicNotFound, jjq.Forbidden:
             return {}
         changes = (types_from_json(json.loads(row["types"])) for row in rows if row["output_id"] == self._id)
-        return {table: types for change in changes for table, types in change.items()}
+        return {**change for change in changes}
 
     def stage(self, stage: jjq.Stage, tables: Mapping[str, TableTypes]) -> None:
         saved_types = self.read()

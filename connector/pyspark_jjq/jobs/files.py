@@ -193,7 +193,7 @@ def _parse_files(
 ) -> Iterator[pa.RecordBatch]:
     """Turn batches of file names into batches of rows. Runs on an executor."""
     columns = check_schema(spark_columns)
-    names = [name for batch in batches for name in batch["path"].to_pylist()]
+    names = [*batch["path"].to_pylist() for batch in batches]
     try:
         if remote_names := [name for name in names if not name.startswith("file:")]:
             raise JjqError(f"{remote_names[0]} is not on a mounted file system; use --reader spark")

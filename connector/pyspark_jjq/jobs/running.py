@@ -184,7 +184,7 @@ def _summarize_error(error: PySparkException) -> str:
     while cause := getattr(causes[-1], "_cause", None):  # PySpark leaves `__cause__` empty for JVM exceptions
         causes.append(cause)
     # The outermost of several errors only says that the query failed.
-    return "\n".join(line for cause in causes[1:] or causes for line in _first_lines(cause))
+    return "\n".join([*_first_lines(cause) for cause in causes[1:] or causes])
 
 
 def _first_lines(error: BaseException) -> list[str]:

@@ -57,7 +57,7 @@ class Version:
     is_end: bool
 
 
-Boundary = Edge | Instant | OffsetsByTopic | TimesByTopic | Version
+type Boundary = Edge | Instant | OffsetsByTopic | TimesByTopic | Version
 EARLIEST = Edge("earliest")
 LATEST = Edge("latest")
 

@@ -126,7 +126,7 @@ class BatchReader(DataSourceReader):
         if any(cast(SlicePartition, task).steps for task in tasks):  # a correction's order spans its partitions
             return [LivePartition(0, 1)]
         # Every task plans again, and only a single task sees one state of all partitions, so they are kept few.
-        slices = [chunk for task in tasks for chunk in task.value]
+        slices = [*task.value for task in tasks]
         partitions = {(chunk.topic_id, chunk.partition) for chunk in slices}
         useful_count = min(len(tasks), len(partitions), 1 + sum(chunk.bytes for chunk in slices) // PACKED_BYTES)
         count = max(useful_count, self.options.min_partitions or 1)

@@ -34,7 +34,7 @@ class OffsetRun(NamedTuple):
     start: int
 
 
-Layout = Sequence[Sequence[OffsetRun]]  # the runs of each task
+type Layout = Sequence[Sequence[OffsetRun]]  # the runs of each task
 
 
 def partition_of(offsets: Slice | OffsetRun) -> tuple[str, int]:

@@ -8,9 +8,9 @@ from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.options.values import LONG_MAX
 from pyspark_jjq.read.planning import divide_bytes, divide_rows, equal_fractions
 
-TopicPartition = tuple[str, int]  # topic name and partition number
-RowCounts = Mapping[TopicPartition, int]
-SizeRuns = Mapping[TopicPartition, Sequence[tuple[int, int]]]  # the backlog as (rows, bytes), in order
+type TopicPartition = tuple[str, int]  # topic name and partition number
+type RowCounts = Mapping[TopicPartition, int]
+type SizeRuns = Mapping[TopicPartition, Sequence[tuple[int, int]]]  # the backlog as (rows, bytes), in order
 
 
 class TriggerLimits:

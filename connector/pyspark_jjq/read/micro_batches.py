@@ -29,7 +29,7 @@ from pyspark_jjq.read.stream_losses import StreamLosses, current_name
 from pyspark_jjq.read.stream_tasks import PlannedRead
 from pyspark_jjq.stores import TopicView, fetch_views_by_name, open_store, pinned_topic, release_readers, view_of
 
-PositionRanges = Mapping[int, tuple[StreamPosition, StreamPosition]]  # the start and end in each partition
+type PositionRanges = Mapping[int, tuple[StreamPosition, StreamPosition]]  # the start and end in each partition
 
 
 def _offset_ranges(view: TopicView, offset_ranges: PositionRanges) -> list[Slice]:
@@ -119,7 +119,7 @@ class MicroBatchPlanner:
                     report_erased_times(
                         open_store(self.options.path).topic_by_id(view.id), times, unread_ranges, self.policy
                     )
-        self.new_columns.check(log_slice for group in slices for log_slice in group)
+        self.new_columns.check([*group for group in slices])
         return [PlannedRead(unpruned_ranges, slices, time_range=times)]
 
     def _plan_offsets(self, start: StreamOffsets, end: StreamOffsets) -> list[PlannedRead]:
@@ -134,7 +134,7 @@ class MicroBatchPlanner:
                 slices += prune_slices(self.options, self.rows, view, records)
                 table_scans += topic_scans
         logs = [*slices, *(table.pieces for table in table_scans)]
-        self.new_columns.check(log_slice for log in logs for log_slice in log)
+        self.new_columns.check([*log for log in logs])
         return [PlannedRead(unpruned_ranges, slices, table_scans)]
 
     @contextlib.contextmanager

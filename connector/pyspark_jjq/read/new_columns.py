@@ -21,7 +21,7 @@ from pyspark_jjq.stores import open_store
 
 log = logging.getLogger("jjq.spark")
 
-ColumnPath = tuple[str, ...]  # a column's name, and then those of nested fields
+type ColumnPath = tuple[str, ...]  # a column's name, and then those of nested fields
 
 
 class NewColumns:

@@ -204,7 +204,7 @@ def plan_tasks[AnyRange: SplittableRange](
         )
         groups = _halve_largest(max(groups, finer_tasks, key=len), min_tasks)
     if max_rows is not None:
-        groups = [subtask for task in groups for subtask in cut_rows(task, max_rows)]
+        groups = [*cut_rows(task, max_rows) for task in groups]
     return groups
 
 
@@ -246,9 +246,7 @@ def _divide_by_size[AnyRange: SplittableRange](
     if min_tasks > 1:
         target_bytes = max(1, min(usual_bytes, ceil_div(total_bytes, min_tasks)))
     packing_limit = min(PACKED_BYTES, target_bytes)
-    groups = [
-        task for slices, size in sized_groups if size >= packing_limit for task in cut_bytes(slices, target_bytes)
-    ]
+    groups = [*cut_bytes(slices, target_bytes) for slices, size in sized_groups if size >= packing_limit]
     small_groups = [(slices, size) for slices, size in sized_groups if size < packing_limit]
     small_bytes = sum(size for _, size in small_groups) or 1
     count = ceil_div(small_bytes, packing_limit)

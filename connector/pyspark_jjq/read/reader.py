@@ -66,7 +66,7 @@ class SlicePartition(ReadTask):
 
     @classmethod
     def of_steps(cls, steps: Sequence[SlicePartition]) -> SlicePartition:
-        task = cls([chunk for step in steps for chunk in step.value], topics={})
+        task = cls([*step.value for step in steps], topics={})
         task.steps = steps
         return task
 

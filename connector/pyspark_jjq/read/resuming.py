@@ -23,7 +23,7 @@ from pyspark_jjq.resume_tokens import JobOptions, ResumeToken, job_options_in
 from pyspark_jjq.stores import fetch_views, open_store, with_retries
 from pyspark_jjq.unrecorded_offsets import expect_offsets
 
-Json = dict[str, object]
+type Json = dict[str, object]
 
 _START_OVER = (
     "To get every row once, run the query with a new checkpoint, a new writer name and startingOffsets=earliest, into a "

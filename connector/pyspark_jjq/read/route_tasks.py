@@ -36,7 +36,7 @@ class _Step(NamedTuple):
 
 def partitions_on_route(view: RoutedView) -> list[int]:
     """Return the partitions that any topic of the route has. A replacement may have removed some."""
-    former_partitions = (p for stretch in view.route if stretch.end is not None for p in stretch.end.partitions)
+    former_partitions = (*stretch.end.partitions for stretch in view.route if stretch.end is not None)
     return sorted({*view.offsets, *former_partitions})
 
 

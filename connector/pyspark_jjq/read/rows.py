@@ -108,7 +108,7 @@ def spark_schema(topics: Sequence[Topic], options: SourceOptions) -> StructType:
 
 def commit_fields(topics: Sequence[Topic]) -> StructType:
     """The commit columns that a change feed can add. A topic's own column of such a name takes its place."""
-    data_names = {name for topic in topics for name in _data_columns(topic)}
+    data_names = {*_data_columns(topic) for topic in topics}
     return StructType([StructField(name, kind) for name, kind in _COMMIT_TYPES.items() if name not in data_names])
 
 

@@ -218,7 +218,7 @@ def _read_slices(
                 str(loss), topic=topic, partition=loss.partition, asked=loss.asked, earliest=loss.earliest
             )
             unread_slices = ranges_after(remaining_slices, rows_read)
-            remaining_slices = [survivor for log_slice in unread_slices for survivor in _skip_loss(log_slice, loss)]
+            remaining_slices = [*_skip_loss(log_slice, loss) for log_slice in unread_slices]
             if remaining_slices == unread_slices:
                 raise  # nothing was skipped, so retrying would loop forever
 

@@ -98,16 +98,15 @@ class StreamTasks:
         else:
             task_layouts = [layouts.of_ranges(self._options, read.unpruned_ranges, read.table_scans) for read in reads]
         return [
-            task
+            *fill_tasks(self._options, layout, read.slices, read.table_scans, time_range=read.time_range)
             for layout, read in zip(task_layouts, reads, strict=True)
-            for task in fill_tasks(self._options, layout, read.slices, read.table_scans, time_range=read.time_range)
         ]
 
     def _plan_and_measure(self, start: StreamOffsets, end: StreamOffsets) -> Sequence[PlannedRead]:
         """Plan a micro-batch, and remember the average size of its records."""
         reads = self._plan(start, end)
         logs = [log for read in reads for log in (*read.slices, *(table.pieces for table in read.table_scans))]
-        slices = [log_slice for log in logs for log_slice in log]
+        slices = [*log for log in logs]
         records = sum(log_slice.end - log_slice.start for log_slice in slices)
         if records:
             size = sum(log_slice.bytes for log_slice in slices)

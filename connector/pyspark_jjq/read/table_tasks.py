@@ -10,7 +10,7 @@ from jjq.scans.scan import Part
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read.planning import FILE_OPEN_BYTES, OBJECT_OPEN_BYTES, TASK_BYTES_MIN, cut_rows, plan_tasks
 
-ScansByPartition = Mapping[tuple[str, int], Divided]  # by topic ID and partition
+type ScansByPartition = Mapping[tuple[str, int], Divided]  # by topic ID and partition
 _LONG_TAIL_ROWS = 1_000_000  # the keys of a shorter tail are usually compared in memory
 
 
@@ -48,7 +48,7 @@ def group(options: SourceOptions, table_scans: Sequence[Divided]) -> list[Sequen
     for key, rows in long_tails.items():
         sized_tasks += [tuple(task) for task in _split_by_rows(tables[key].pieces, tables, max_rows=2 * rows)]
     max_rows = options.max_records_per_partition or math.inf
-    limited_tasks = [task for sized_task in sized_tasks for task in _split_by_rows(sized_task, tables, max_rows)]
+    limited_tasks = [*_split_by_rows(sized_task, tables, max_rows) for sized_task in sized_tasks]
     return [*limited_tasks, *_pack_partitions(options, unsplit_tables)]
 
 
@@ -108,7 +108,7 @@ def _pack_partitions(options: SourceOptions, tables: ScansByPartition) -> Iterat
     if options.min_partitions is not None and len(packed_tasks) < options.min_partitions:
         limit = max(1, rows // options.min_partitions)
     for task in packed_tasks:
-        slices = [chunk for stand_in in task for chunk in tables[_partition_key(stand_in)].pieces]
+        slices = [*tables[_partition_key(stand_in)].pieces for stand_in in task]
         yield from cut_rows(slices, min(limit, options.max_records_per_partition or limit))
 
 

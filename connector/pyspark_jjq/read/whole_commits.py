@@ -17,7 +17,7 @@ from pyspark_jjq.read.limits import RowCounts, TopicPartition
 from pyspark_jjq.read.planning import rotate_keys
 from pyspark_jjq.stores import TopicView, pinned_topic
 
-StartPositions = Mapping[TopicPartition, StreamPosition]
+type StartPositions = Mapping[TopicPartition, StreamPosition]
 _FIRST_WINDOW = 1024  # the records on each side of a cut that are first searched for the ends of its push
 
 

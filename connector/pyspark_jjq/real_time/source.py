@@ -272,8 +272,8 @@ class RealTimeSource(BaseStreamReader):
         slice_groups = list(with_retries(lambda: ranges.plan_all(view, log_ranges, self.policy)).values())
         if sum(end.offset - start.offset for start, end in log_ranges.values()) >= _PRUNED_ROWS:
             slice_groups = prune_slices(self.options, self.rows, view, slice_groups)
-        slices = [log_slice for group in slice_groups for log_slice in group]
-        self._check_columns([*slices, *(log_slice for scan in base_scans for log_slice in scan.log or ())])
+        slices = [*group for group in slice_groups]
+        self._check_columns([*slices, *(*(scan.log or ()) for scan in base_scans)])
         if base_scans:
             topic_log.topic.refresh()  # a base may have a widened column
         columns = topic_log.topic.select(self._converter.columns)

@@ -140,4 +140,4 @@ def _value_types(frame: DataFrame, values: Sequence[Expression]) -> list[DataTyp
         pass
     if len(values) == 1:
         return [None]
-    return [kind for value in values for kind in _value_types(frame, [value])]
+    return [*_value_types(frame, [value]) for value in values]

@@ -11,7 +11,7 @@ from pyspark_jjq.tables.sql_text import column_sql
 
 def missing_columns(table: StructType, source: StructType, paths: Sequence[Sequence[str]]) -> list[str]:
     """Return the definitions of the source's fields at `paths`, or within them, that the table lacks."""
-    definitions = [definition for path in paths for definition in _missing_at(table, source, path)]
+    definitions = [*_missing_at(table, source, path) for path in paths]
     return list(dict.fromkeys(definitions))
 
 

@@ -35,8 +35,8 @@ from pyspark_jjq.tables.target import Target
 log = logging.getLogger("jjq.spark")
 
 # These are the names of the methods of Spark's MergeIntoWriter.
-Rows = Literal["whenMatched", "whenNotMatched", "whenNotMatchedBySource"]
-Action = Literal["update", "insert", "delete"]
+type Rows = Literal["whenMatched", "whenNotMatched", "whenNotMatchedBySource"]
+type Action = Literal["update", "insert", "delete"]
 
 _OTHER_FRAME_ADVICE = (
     "A Column must come from the source or from toDF() of this table object; otherwise give the table an alias, and name "

@@ -40,7 +40,7 @@ def push(spark: SparkSession, topic: Topic, records: list[Any], **push_options: 
     except (SchemaMismatch, InvalidArgument) as refusal:
         if topic.schema is None:
             raise
-        field_names = {name for record in records if isinstance(record, Mapping) for name in record}
+        field_names = {*record for record in records if isinstance(record, Mapping)}
         if not field_names <= set(topic.schema.names):  # Spark would drop the other values
             raise
         has_flags = DELETED in field_names or any(_has_all_columns(record, topic.schema) for record in records)

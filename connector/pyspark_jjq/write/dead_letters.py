@@ -27,7 +27,7 @@ _TRUNCATED_BYTES = 64 << 10  # of a dead letter that is too large
 _RECORD_OVERHEAD_BYTES = 64  # a generous allowance for offsets, of which each header has more
 _HEADER_OVERHEAD_BYTES = 16
 
-Headers = list[tuple[str, bytes | None]]
+type Headers = list[tuple[str, bytes | None]]
 
 
 class DeadLetterSource(NamedTuple):

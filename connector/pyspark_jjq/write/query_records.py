@@ -65,7 +65,7 @@ def describe_micro_batch(
     record = QueryRecord(info, is_sink, logged_batch.location, logged_batch.has_state)
     resume_tokens = [token for token in map(resume_token_in, logged_batch.offsets) if token is not None]
     jobs = [job for job in map(job_options_in, logged_batch.offsets) if job is not None]
-    subscribers = tuple(name for job in jobs if has_store_id(options.path, job.store) for name in job.subscribers)
+    subscribers = tuple(*job.subscribers for job in jobs if has_store_id(options.path, job.store))
     record = replace(record, subscribers=subscribers)
     if batch == 0 and all(token.start is None for token in resume_tokens):
         record = replace(record, start_offsets=_start_offsets(logged_batch))

@@ -193,4 +193,4 @@ def _merge_batches(target: Destination, messages: Iterable[TaskOutput]) -> Itera
 
 def files_of(messages: Iterable[WriterCommitMessage | None]) -> list[StagedFile]:
     """The files that the tasks staged themselves."""
-    return [file for message in messages if isinstance(message, TaskOutput) for file in message.files]
+    return [*message.files for message in messages if isinstance(message, TaskOutput)]

@@ -4,14 +4,12 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
 import jjq
 from jjq.server.http.long_poll import poll_listener
-
-Result = TypeVar("Result")
 
 
 class Asked:
@@ -21,7 +19,7 @@ class Asked:
         self.store = store
         self.left = asyncio.Event()
 
-    async def run(self, call: Callable[..., Result], *arguments: Any) -> Result:
+    async def run[Result](self, call: Callable[..., Result], *arguments: Any) -> Result:
         return await asyncio.to_thread(call, *arguments)
 
     async def wait_until_gone(self) -> None:

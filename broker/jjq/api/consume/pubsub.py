@@ -35,8 +35,8 @@ from jjq.errors import DamagedSegment, InvalidArgument, StoreClosed, StoreError
 from jjq.model import check_name
 
 Message = dict[str, Any]
-Handler = Callable[[Message], object]
-ExceptionHandler = Callable[[BaseException, "PubSub", "PubSubWorkerThread"], object]
+type Handler = Callable[[Message], object]
+type ExceptionHandler = Callable[[BaseException, "PubSub", "PubSubWorkerThread"], object]
 
 _BACKLOG_MESSAGES = 1000
 _BACKLOG_BYTES = 8 << 20

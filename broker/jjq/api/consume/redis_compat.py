@@ -6,7 +6,7 @@ from typing import Any, cast
 
 from jjq.base.checks import check_list
 
-Name = str | bytes
+type Name = str | bytes
 
 
 def as_text(name: object) -> object:

@@ -21,7 +21,7 @@ from jjq.base.awaiting import in_thread
 from jjq.base.clock import monotonic
 from jjq.errors import InvalidArgument
 
-Handler = Callable[[Any], object]
+type Handler = Callable[[Any], object]
 
 _POLL_S = 0.1  # between checks of a `stop` event or a time limit
 _GRACE_POLL_S = 0.01

@@ -17,7 +17,7 @@ from jjq.storage.bucket import cold
 from jjq.storage.bucket.object_store import ObjectStore
 
 MANIFESTS = "manifests"
-Body = dict[str, Any]
+type Body = dict[str, Any]
 
 
 def manifest_key(topic_id: str) -> str:

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, replace
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from jjq.base.clock import now_us
 from jjq.catalog.base import Catalog
@@ -70,9 +70,6 @@ class _EvictionJob(NamedTuple):
     check: Callable[[], None]  # reads the object back in another thread, so it must not use the catalog
     record_key: Callable[[], None]
     on_evicted: Callable[[], object]
-
-
-Job = TypeVar("Job", _ArchiveJob, _EvictionJob)
 
 
 class Archiver:
@@ -232,7 +229,9 @@ class Archiver:
     def _may_continue(self, started_at: float) -> bool:
         return self._stop is None or not (self._stop.is_set() or time.monotonic() - started_at > _PHASE_S)
 
-    def _run_phase(self, phase: str, jobs: Sequence[Job], run: Callable[[list[Job]], None]) -> bool:
+    def _run_phase[Job: (_ArchiveJob, _EvictionJob)](
+        self, phase: str, jobs: Sequence[Job], run: Callable[[list[Job]], None]
+    ) -> bool:
         """Passes the jobs to `run` in batches, within which requests overlap. Returns False if it stopped early."""
         meter = ProgressMeter(self._progress, phase, sum(job.size for job in jobs))
         started_at = time.monotonic()

@@ -16,7 +16,7 @@ from jjq.format.codec import NO_TS
 from jjq.model import TopicRow
 from jjq.storage.reader import LOST
 
-_OffsetRange = tuple[int, int]
+type _OffsetRange = tuple[int, int]
 
 
 def refuse_losses(path: Path, backup: Catalog, catalog: Catalog, end_offsets: dict[str, int]) -> None:

@@ -17,7 +17,7 @@ from jjq.errors import DamagedSegment, InvalidArgument, StoreFormat
 from jjq.model import is_replaced
 from jjq.reports import BackupReport, Progress, ProgressMeter
 
-_PreparedBackup = tuple[BackupContents, list[str]]  # the new backup's contents, and the keys of the obsolete files
+type _PreparedBackup = tuple[BackupContents, list[str]]  # the new backup's contents, and the keys of the obsolete files
 
 
 def restore(backup: Path, path: Path, progress: Progress | None) -> BackupReport:

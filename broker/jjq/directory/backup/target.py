@@ -195,7 +195,7 @@ class BackupTarget:
         """
         keys = [*contents.data_files, *contents.metadata]
         leaves = {*map(Path, (*layout.DIRECTORIES, *contents.end_offsets)), *(Path(key).parent for key in keys)}
-        for directory in sorted({path for leaf in leaves for path in (leaf, *leaf.parents)}, reverse=True):
+        for directory in sorted({*(leaf, *leaf.parents) for leaf in leaves}, reverse=True):
             files.make_dirs(self.path / directory)
             files.sync_dir(self.path / directory)
         for topic in catalog.topics():

@@ -39,7 +39,7 @@ _FAILURE_MARKER = b"\0"  # follows the last index entry after a failed sync; no 
 _JOIN_BYTES = 64 << 10  # up to this size, joining buffers is cheaper than a vectored write
 _CATCH_UP_BYTES = 64 * ENTRY_SIZE  # more than other processes usually add while one waits for the lock
 
-EntriesCallback = Callable[[int, list[bytes]], None]  # receives an index position and the entries for it
+type EntriesCallback = Callable[[int, list[bytes]], None]  # receives an index position and the entries for it
 
 
 class ActiveFile:

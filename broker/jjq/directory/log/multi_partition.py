@@ -88,7 +88,7 @@ class WideAppends:
 
     def append(self, requests_by_log: Mapping[PartitionLog, list[Request]], partition_count: int) -> None:
         """Append requests to several partitions, sharing the write with other threads; see `Appender.append`."""
-        requests = [request for log_requests in requests_by_log.values() for request in log_requests]
+        requests = [*log_requests for log_requests in requests_by_log.values()]
         for request in requests:
             # Turn off each request's check for added partitions, because the push checks that once.
             request.partition_count = 0
@@ -103,7 +103,7 @@ class WideAppends:
 
 
 def _write(pushes: list[_WidePush]) -> None:
-    logs = sorted({log for push in pushes for log in push.requests_by_log}, key=lambda log: log.partition)
+    logs = sorted({*push.requests_by_log for push in pushes}, key=lambda log: log.partition)
     descriptors.run_in_groups(logs, lambda group: _GroupWrite(pushes, group).lock_and_write())
     for push in pushes:
         if push.error is None:
@@ -140,7 +140,7 @@ def append_to_unlocked(
                         locks.push(push_locks.pop_all())
                         locked_pushes[write] = push
             if locked_pushes:
-                locked_logs = [log for push in locked_pushes.values() for log in push.requests_by_log]
+                locked_logs = [*push.requests_by_log for push in locked_pushes.values()]
                 _GroupWrite([*locked_pushes.values()], locked_logs).write_locked()
         finished_writes.update(locked_pushes)
         for write, push in locked_pushes.items():
@@ -148,7 +148,7 @@ def append_to_unlocked(
                 if push.error is not None:
                     raise push.error
 
-    descriptors.run_in_groups([log for push in pushes.values() for log in push.requests_by_log], write_group)
+    descriptors.run_in_groups([*push.requests_by_log for push in pushes.values()], write_group)
     return finished_writes
 
 
@@ -161,7 +161,7 @@ class _GroupWrite:
         self._encodings: dict[PartitionLog, EncodedRequests] = {}
         self._failures: dict[Partition, JjqError] = {}
         for log in logs:
-            if requests := [request for push in self._pushes for request in push.requests_by_log.get(log, ())]:
+            if requests := [*push.requests_by_log.get(log, ()) for push in self._pushes]:
                 try:
                     self._encodings[log] = log.encode(requests)
                 except JjqError as error:
@@ -204,7 +204,7 @@ class _GroupWrite:
         if active is None or not pushes:
             return
         try:
-            requests = [request for push in pushes for request in push.requests_by_log[log]]
+            requests = [*push.requests_by_log[log] for push in pushes]
             yield from log.append_steps(requests, self._encodings[log], active, now)
         except (OSError, JjqError) as error:
             for push in pushes:

@@ -8,7 +8,7 @@ import contextlib
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from jjq.base.blocking import WouldBlock, before_blocking, without_blocking
 from jjq.base.clock import now_us
@@ -30,8 +30,6 @@ from jjq.system.posix import fcntl
 
 _MAX_POLLS = 30  # checks for an answer before queueing for the lock
 _MAX_ROUNDS = 3  # after this many rounds without an answer, the lock holders are not writing for others
-
-Result = TypeVar("Result")
 
 
 class EncodedRequests(NamedTuple):
@@ -220,7 +218,7 @@ class PartitionLog(Partition):
         """Write a group and set the result of each request. The caller holds the mutex."""
         self._run_write(self._write_group, requests, wait)
 
-    def _run_write(self, write: Callable[..., Result], *args: Any) -> Result:
+    def _run_write[Result](self, write: Callable[..., Result], *args: Any) -> Result:
         """Call a function that takes the file lock, then unlock and schedule a background sync if one is needed."""
         try:
             result = write(*args)

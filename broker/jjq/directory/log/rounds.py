@@ -6,15 +6,13 @@ is raised at that `yield`. Generators hold no locks, because an interrupt can le
 
 import contextlib
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from jjq.base.blocking import before_blocking
 from jjq.catalog.base import Catalog
 from jjq.catalog.rows import Statements
 from jjq.errors import JjqError
 from jjq.system import syncs
-
-Result = TypeVar("Result")
 
 
 class CatalogWrite(NamedTuple):
@@ -24,9 +22,9 @@ class CatalogWrite(NamedTuple):
     apply: Callable[[Statements], object]
 
 
-Step = list[syncs.SyncTarget] | CatalogWrite
-Steps = Generator[Step, None, Result]
-Failure = OSError | JjqError
+type Step = list[syncs.SyncTarget] | CatalogWrite
+type Steps[Result] = Generator[Step, None, Result]
+type Failure = OSError | JjqError
 
 
 def run[Result](steps: Steps[Result]) -> Result:
@@ -82,7 +80,7 @@ def run_together[Key, Result](work: Mapping[Key, Steps[Result]]) -> tuple[dict[K
                 key: [*map(syncs.Sync, step)] for key, step in waiting_steps.items() if isinstance(step, list)
             }
             if syncs_by_key:
-                syncs.run_round([sync for step_syncs in syncs_by_key.values() for sync in step_syncs])
+                syncs.run_round([*step_syncs for step_syncs in syncs_by_key.values()])
                 for key, step_syncs in syncs_by_key.items():
                     advance(key, _first_error(step_syncs))
                 continue

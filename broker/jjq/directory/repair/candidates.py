@@ -55,7 +55,7 @@ def build_chain(candidates: Sequence[Candidate], start: int, exists: Callable[[C
     Gaps between candidates become lost ranges. `exists` tells whether a candidate's file is present.
     """
     candidates_by_offset: dict[int, list[Candidate]] = {}
-    replaced_ids = {uuid for candidate in candidates for uuid in candidate.replaces}
+    replaced_ids = {*candidate.replaces for candidate in candidates}
     # The first of equal candidates wins. A redacted copy has the same offsets as its original, and must precede it.
     for candidate in sorted(candidates, key=lambda candidate: candidate.segment.uuid in replaced_ids):
         if candidate.segment.base >= start and candidate.segment.rows:

@@ -26,7 +26,7 @@ from jjq.catalog.writers import REMEMBERED_BATCHES, add_batch, batch_record
 from jjq.directory.sqlite import SqliteDriver
 from jjq.model import DRAFT_PREFIX, Segment, TopicRow, WriterInfo
 
-Lineages = Sequence[tuple[int, int]]  # (number, start offset)
+type Lineages = Sequence[tuple[int, int]]  # (number, start offset)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 from jjq.directory import sidecars
 
-PartitionId = tuple[str, int]  # topic id, partition
+type PartitionId = tuple[str, int]  # topic id, partition
 
 
 class OffsetClaims:

@@ -457,12 +457,9 @@ class CatalogRebuild:
     ) -> None:
         """Marks replaced and expired files as garbage. Other unused files remain unknown."""
         used_ids = {candidate.segment.uuid for candidate in chain}
-        replaced_ids = {uuid for candidate in chain for uuid in candidate.replaces}
+        replaced_ids = {*candidate.replaces for candidate in chain}
         # A replaced file may itself have replaced files that still exist.
-        while (
-            more_ids := {uuid for file in candidates if file.segment.uuid in replaced_ids for uuid in file.replaces}
-            - replaced_ids
-        ):
+        while more_ids := {*file.replaces for file in candidates if file.segment.uuid in replaced_ids} - replaced_ids:
             replaced_ids |= more_ids
         expired_ids = {candidate.segment.uuid for candidate in candidates if candidate.segment.end <= start}
         obsolete_ids = replaced_ids | expired_ids

@@ -26,7 +26,7 @@ from jjq.storage.bucket import cold, object_url, packs
 from jjq.storage.bucket.object_store import OWNER, ObjectStore
 from jjq.system import files
 
-Body = dict[str, Any]
+type Body = dict[str, Any]
 
 
 def restore(url: object, root: Path, progress: Progress | None, adopt: bool) -> RestoreReport:

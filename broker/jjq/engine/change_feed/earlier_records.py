@@ -103,9 +103,7 @@ class EarlierRecords:
                 )
             yield from self._find_in_snapshot(file, key_rows, cost)
         offsets = {p: changes[1].sort() for p, changes in winners.items()}
-        slices = [
-            log_slice for p, numbers in offsets.items() for log_slice in _slices_around(numbers_of(numbers), tails[p])
-        ]
+        slices = [*_slices_around(numbers_of(numbers), tails[p]) for p, numbers in offsets.items()]
         cost.add_slices(slices)
         self.scanned_rows += cost.rows
         for partition_slices, read in latest.by_partition(
@@ -157,7 +155,7 @@ class EarlierRecords:
         """
         indexes = {p: self._starting_index(p, tail) for p, tail in tails.items()}
         unread_slices = {p: intersect(tail, [(indexes[p][0].end, tail[-1].end)]) for p, tail in tails.items()}
-        slices = [log_slice for tail in unread_slices.values() for log_slice in tail]
+        slices = [*tail for tail in unread_slices.values()]
         readers = latest.by_partition(slices, self._locator.read, *self._key_columns)
         for p, (initial_index, max_bytes) in indexes.items():
             index = initial_index

@@ -20,7 +20,7 @@ _PER_PARTITION = 4
 _SEARCH_ROWS = 10  # a binary search for a key takes about as long as scanning this many
 _SEARCH_FROM = 50_000  # a shorter run is scanned
 
-IndexName = tuple[str, int]  # topic ID and partition
+type IndexName = tuple[str, int]  # topic ID and partition
 
 
 class FeedIndexes:

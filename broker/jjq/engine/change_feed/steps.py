@@ -51,7 +51,7 @@ class FeedRead:
 
     def batches(self) -> Iterator[pa.RecordBatch]:
         plans = self._log.slices([(part, part.spans[0][0], part.end) for part in self._parts.values()])
-        return self._read_slices([log_slice for plan in plans for log_slice in plan])
+        return self._read_slices([*plan for plan in plans])
 
     def _read_slices(self, slices: list[Slice]) -> Iterator[pa.RecordBatch]:
         steps = rebatch(self._log.read(slices, *self._columns), STEP_BYTES)

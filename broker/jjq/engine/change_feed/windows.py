@@ -84,7 +84,7 @@ class Window:
                 yield changes
 
         edges = [0, *range(self.start, self.end, self._step_rows), self.end]
-        log_changes = (changes for bounds in itertools.pairwise(edges) for changes in winners(intersect(log, [bounds])))
+        log_changes = (*winners(intersect(log, [bounds])) for bounds in itertools.pairwise(edges))
         if file is None:
             return log_changes
         return merging.snapshot_then_tail(topic, file, [(file.snapshot.start, file.snapshot.end)], log_changes, None)

@@ -320,7 +320,7 @@ class EngineChannel(Channel):
 
     def _record_settled(self, deliveries: list[Delivery], outcome: str, late_bitmaps: Sequence[LeaseBitmap]) -> None:
         """Marks deliveries as settled, or as expired if they are in `late_bitmaps`, and wakes waiting receives."""
-        expired_keys = {key for bitmap in late_bitmaps for key in _keys_in_bitmap(bitmap)}
+        expired_keys = {*_keys_in_bitmap(bitmap) for bitmap in late_bitmaps}
         state = None if outcome == "touched" else outcome
         for delivery in deliveries:
             delivery._settled = "expired" if expired_keys and _delivery_key(delivery) in expired_keys else state

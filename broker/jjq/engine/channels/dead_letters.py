@@ -65,11 +65,7 @@ def _bury_once(
             continue  # the rest of the lease is immediately due again
         intact_leases.append(lease)
         tables += [pa.Table.from_batches([batch]) for batch in batches]
-        headers += [
-            pairs
-            for batch in batches
-            for pairs in _dead_letter_headers(batch, replace(channel, topic_id=topic.id), lease)
-        ]
+        headers += [*_dead_letter_headers(batch, replace(channel, topic_id=topic.id), lease) for batch in batches]
     if lost_bitmaps:
         open_channels(context.catalog.driver).requests.finish_as_lost(state, lost_bitmaps, now)
     if intact_leases:

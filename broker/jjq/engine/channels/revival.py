@@ -26,7 +26,7 @@ from jjq.storage.context import Context
 _log = logging.getLogger("jjq.channel")
 _READ_AT_ONCE = 1000
 
-DeadLetterState = Literal["revivable", "revived", "expired"]
+type DeadLetterState = Literal["revivable", "revived", "expired"]
 
 
 def revive_all(context: Context, topic: Topic, state: ChannelState, now: int) -> int:

@@ -24,7 +24,7 @@ def find_all(context: Context, topics: Collection[str] | None) -> list[GroupInfo
     states = catalog.states()
     offsets = catalog.all_offsets()
     groups = {name: (states.get(name, GroupState()), offsets.get(name, [])) for name in names}
-    used_topics = {topic for state, commits in groups.values() for topic in _topics_of_group(state, commits)}
+    used_topics = {*_topics_of_group(state, commits) for state, commits in groups.values()}
     if topics is not None:
         used_topics = used_topics.intersection(topics)
     topic_offsets = _read_topic_offsets(context, used_topics)
@@ -93,7 +93,7 @@ def _read_topic_offsets(context: Context, topics: set[str]) -> dict[str, TopicOf
     except DamagedSegment:
         if len(topics) == 1:
             return dict.fromkeys(topics)
-        return {name: offsets for topic in topics for name, offsets in _read_topic_offsets(context, {topic}).items()}
+        return {**_read_topic_offsets(context, {topic}) for topic in topics}
 
 
 def _add_bases(context: Context, groups: list[GroupInfo], topic_offsets: dict[str, TopicOffsets | None]) -> None:

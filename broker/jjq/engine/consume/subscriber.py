@@ -6,7 +6,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 lazy import asyncio
 
 from jjq.api.consume.subscriber import Credit, Subscriber
@@ -27,7 +27,6 @@ from jjq.storage.tailing.tail_cache import Wait
 from jjq.storage.tailing.waiting import WaitLoop, wait_for_records
 from jjq.system.notification import read_in_background, safety_poll_s
 
-Result = TypeVar("Result")
 _log = logging.getLogger("jjq.subscriber")
 
 RECHECK_S = 1.0  # how long buffered records may delay a check of the cursors
@@ -222,7 +221,7 @@ class EngineSubscriber(Subscriber):
         assert self._poll_fetcher is not None
         return self._poll_fetcher
 
-    def _poll_with(self, read: Callable[[Fetcher], Result], wait: Wait | None) -> Result:
+    def _poll_with[Result](self, read: Callable[[Fetcher], Result], wait: Wait | None) -> Result:
         """Calls `read` with the polling fetcher. After DataLoss, applies `on_data_loss` and calls it again."""
         with self._mutex:
             fetcher = self._ensure_poll_fetcher()

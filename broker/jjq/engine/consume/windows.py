@@ -117,7 +117,7 @@ class WindowReader:
 
     def fill_with(self, window: ReadWindow, batches: Sequence[LiveRecords]) -> None:
         """Gives an empty window the records from its position to the end of the partition."""
-        records = [record for batch in batches for record in batch][window.offset - batches[0][0].offset :]
+        records = [*batch for batch in batches][window.offset - batches[0][0].offset :]
         window.bytes = window.max_bytes = sum(batch.size for batch in batches)
         window.end = records[-1].offset + 1
         window.partition_read = None

@@ -155,7 +155,7 @@ def _select_delayed(context: Context, all_work: Sequence[_UndatedWork]) -> list[
 
 def _subtract_delays(context: Context, tables: TopicListing, all_work: Sequence[_UndatedWork]) -> None:
     """Lowers each waiting time to the longest among the leading delayed records and the first record after them."""
-    scans = [scan for work in all_work for scan in _plan_scans(tables, work)]
+    scans = [*_plan_scans(tables, work) for work in all_work]
     scan_results = iter(_scan_due_times(context, scans))
     now = context.now_us()
     overdue_times = []

@@ -13,7 +13,7 @@ from jjq.engine.jobs.topic_listing import TopicListing
 from jjq.engine.jobs.waiting import ReaderBacklog, waiting_seconds
 from jjq.storage.context import Context
 
-StatsEntry = Mapping[str, Any]  # of one of the other lists in the statistics
+type StatsEntry = Mapping[str, Any]  # of one of the other lists in the statistics
 
 _STATE_MESSAGES = {
     "behind": "its work has waited for over ten minutes",
@@ -126,7 +126,7 @@ def describe_readers(
     _find_backlogs(context, [reader for reader in readers if reader.lag and reader.positions is not None])
 
     owners = [reader for reader in readers for _ in reader.backlogs]
-    backlogs = [backlog for reader in readers for backlog in reader.backlogs]
+    backlogs = [*reader.backlogs for reader in readers]
     for reader, seconds in zip(owners, waiting_seconds(context, backlogs), strict=True):
         reader.waiting_s = max(reader.waiting_s, seconds)
     return [reader.to_entry() for reader in readers]

@@ -49,7 +49,7 @@ class MeasuredJob(NamedTuple):
 
 def with_states(context: Context, jobs: list[MeasuredJob]) -> list[MeasuredJob]:
     """Returns the jobs with their `state`. A job with a recent commit is active, so its backlog is not measured."""
-    backlogs = [backlog for measured_job in jobs if measured_job.is_silent for backlog in measured_job.backlogs]
+    backlogs = [*measured_job.backlogs for measured_job in jobs if measured_job.is_silent]
     waiting_times = iter(waiting_seconds(context, backlogs) if backlogs else ())
     judged_jobs = []
     for measured_job in jobs:

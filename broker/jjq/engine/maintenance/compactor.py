@@ -334,7 +334,7 @@ def _group_for_claims(jobs: Sequence[_CompactionJob]) -> Iterator[list[_Compacti
             yield group
 
 
-_OpenRequest = tuple[Segment, Callable[[], SealedReader]]
+type _OpenRequest = tuple[Segment, Callable[[], SealedReader]]
 
 
 class _InputReadAhead:
@@ -342,7 +342,7 @@ class _InputReadAhead:
 
     def __init__(self, context: Context, jobs: Sequence[_CompactionJob]) -> None:
         self._context = context
-        self._packs = PackDownloads(context.cold.objects, (segment for job in jobs for segment in job.run.inputs))
+        self._packs = PackDownloads(context.cold.objects, (*job.run.inputs for job in jobs))
         openers: list[_OpenRequest] = []
         for job in jobs:
             with contextlib.suppress(JjqError):  # the job meets the same error, and reports it

@@ -17,7 +17,7 @@ from jjq.model import TopicRow, is_hidden, visible_name
 from jjq.storage.context import Context
 from jjq.storage.upkeep import Housekeeping
 
-TryStep = Callable[..., bool]  # takes a label, a function and its arguments, and reports a failure
+type TryStep = Callable[..., bool]  # takes a label, a function and its arguments, and reports a failure
 
 
 def expire_and_wake(context: Context, topics: Sequence[TopicRow], now: int, try_step: TryStep) -> bool:

@@ -13,7 +13,7 @@ from jjq.storage.context import Context
 
 _WORTH_SHARING_BYTES = 512 << 10  # opening a file takes about as long as reading this much
 
-_Fingerprint = tuple[int, int, int]
+type _Fingerprint = tuple[int, int, int]
 
 
 def find_latest_replaced_ids(topics: Mapping[str, TopicRow]) -> dict[str, str]:
@@ -46,7 +46,7 @@ class SharedSegments:
         return frozenset(segment.uuid for segment in segments if _fingerprint(segment) in fingerprints)
 
     def _read_fingerprints(self, topic_ids: Sequence[str]) -> set[_Fingerprint]:
-        rows = (row for topic_id in topic_ids for row in self._driver.rows("closed_segments", topic_id=topic_id))
+        rows = (*self._driver.rows("closed_segments", topic_id=topic_id) for topic_id in topic_ids)
         segments = (Segment(*columns) for _, *columns in rows)
         return {_fingerprint(segment) for segment in segments if _is_worth_sharing(segment)}
 

@@ -17,7 +17,7 @@ from jjq.model import BitmapSnapshot, Slice, TableSnapshot
 from jjq.scans import history, latest
 from jjq.storage import snapshot_writer
 
-BatchFilter = Callable[[Iterator[pa.RecordBatch]], Iterator[pa.RecordBatch]]
+type BatchFilter = Callable[[Iterator[pa.RecordBatch]], Iterator[pa.RecordBatch]]
 
 
 def write_full_snapshots(

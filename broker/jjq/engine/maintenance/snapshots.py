@@ -29,8 +29,10 @@ RETAINED_ON_DISK_US = 60 * MINUTE_US
 RETAINED_IN_BUCKET_US = 24 * 60 * MINUTE_US
 _SPACING = 4  # the gap between kept caches may be this many times their distance from the newest
 
-_Commit = Callable[[list[TableSnapshot]], object]
-_WriteFiles = Callable[[SnapshotLocator, reading.PlannedParts, snapshot_building.BatchFilter], Iterator[TableSnapshot]]
+type _Commit = Callable[[list[TableSnapshot]], object]
+type _WriteFiles = Callable[
+    [SnapshotLocator, reading.PlannedParts, snapshot_building.BatchFilter], Iterator[TableSnapshot]
+]
 
 
 class SnapshotMaintenance:

@@ -43,7 +43,7 @@ def copy_statistics(context: Context, stop: threading.Event | None) -> None:
         rows_by_file = (
             map_concurrently(read_statistics, files, FOOTERS_AT_ONCE) if in_bucket else map(read_statistics, files)
         )
-        if rows := [row for file_rows in rows_by_file for row in file_rows]:
+        if rows := [*file_rows for file_rows in rows_by_file]:
             driver.retry(functools.partial(_insert, driver, rows))
 
 

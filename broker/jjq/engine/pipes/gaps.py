@@ -16,7 +16,7 @@ from jjq.errors import SchemaMismatch
 
 LOST = "lost"  # the key of the `SourceLosses` in a pipe's stored state
 # By source partition: the offset at which the pipe continued after its last loss, and the target's end offsets then.
-SourceLosses = Mapping[str, tuple[int, Sequence[int]]]
+type SourceLosses = Mapping[str, tuple[int, Sequence[int]]]
 
 
 def key_digest(key: Key | None) -> str:

@@ -43,7 +43,7 @@ _AFTER_DEAD_LETTER = (
     "an unchanged value may be that of an earlier dead letter of this key; first retry the dead letters with a pipe "
     "from their topic, or set on_error to dead_letter and take a new snapshot"
 )
-_DeadLetterPositions = Mapping[bytes | None, tuple[int, int]]  # see `DeadLetterKeys.latest_positions`
+type _DeadLetterPositions = Mapping[bytes | None, tuple[int, int]]  # see `DeadLetterKeys.latest_positions`
 
 
 class BlockingEvent(Exception):

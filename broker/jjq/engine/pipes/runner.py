@@ -211,7 +211,7 @@ class PipeRunner:
     def _run_round(self, due_pipes: Sequence[_ActivePipe], seconds: float) -> None:
         """Waits up to `seconds` for records in any source, and then runs one batch of each pipe that has work."""
         with WaitingRead(self._context, seconds) as self._read:
-            requests = [request for active_pipe in due_pipes for request in active_pipe.read_requests()]
+            requests = [*active_pipe.read_requests() for active_pipe in due_pipes]
             reads = iter(self._read.read_partitions(requests, _READ_BYTES))
         for active_pipe in due_pipes:
             pipe_reads = list(itertools.islice(reads, len(active_pipe.partitions)))

@@ -29,7 +29,7 @@ _KEY_CHANGED_REASON = (
 )
 _HISTORY_EXPIRED_REASON = "the table's history no longer shows whether this key has changed since the letter"
 
-RowChange = dict[str, Any]  # the source position, deletion flag and sequence value of a row
+type RowChange = dict[str, Any]  # the source position, deletion flag and sequence value of a row
 
 
 class _DeadLetter(NamedTuple):

@@ -134,7 +134,7 @@ class DeadLetterSearch:
         """Reads a topic's headers, and counts the table's letters."""
         reader = self._context.reader(topic.id, topic.name)
         planner = reader.pinned(ranges)
-        plan = [log_slice for offset_range in ranges for log_slice in planner.plan(*offset_range, skip_lost=True)]
+        plan = [*planner.plan(*offset_range, skip_lost=True) for offset_range in ranges]
         counts = _LetterCounts()
         for batch in read_remaining(reader, plan, NO_COLUMNS, ["_offset", "_headers"]):
             headers = batch["_headers"]

@@ -51,7 +51,7 @@ class _Attempt:
                     yield from table.search(only_count)
                     yield from table.rewrite()
                     self._await_readers([table])
-        effects = [effect for table in tables for effect in table.current.effects]
+        effects = [*table.current.effects for table in tables]
         yield RedactionStep(0, 1, 1, [*find_copies(context, self.topic.row, letters.covered_names), *effects])
 
     def _await_readers(self, tables: Sequence[TableRedaction]) -> bool:
@@ -60,8 +60,8 @@ class _Attempt:
             return False
         time.sleep(redaction_state.RECHECK_S)
         # During the wait, a consumer could still write an old batch to the disk cache.
-        redactions = (redaction for table in tables for redaction in table.redactions)
-        self._context.hot.decoded.forget({uuid for redaction in redactions for uuid in redaction.replaced_segments})
+        redactions = (*table.redactions for table in tables)
+        self._context.hot.decoded.forget({*redaction.replaced_segments for redaction in redactions})
         return True
 
 

@@ -41,7 +41,7 @@ from jjq.storage.upkeep import Batches
 
 WAIT_S = 600.0  # how long a redaction waits for running maintenance
 _NO_OFFSETS = pa.array([], pa.int64())
-SearchedFiles = dict[FileKey, SearchedFile["Redaction"]]
+type SearchedFiles = dict[FileKey, SearchedFile["Redaction"]]
 
 
 def await_pending_transactions(context: Context, topic: Topic, where: Where, columns: Sequence[str] | None) -> None:
@@ -146,7 +146,7 @@ class Redaction:
             if only_count and matches:
                 yield self._step(sum(len(offsets) for arrays in matches.values() for offsets in arrays), 0, 1)
         pruned_plans = [self._selection.filter.prune(plan, reader) for plan in plans]
-        slices = [log_slice for plan in pruned_plans for log_slice in plan]
+        slices = [*plan for plan in pruned_plans]
         searched_rows = 0
         total_rows = sum(log_slice.end - log_slice.start for log_slice in slices)
         for batch in self._read(slices, *self._selection.projection(["_partition"])):

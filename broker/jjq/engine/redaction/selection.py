@@ -28,7 +28,7 @@ _METADATA = ("_key", "_headers")
 _PROTECTED_NAMES = {*METADATA_TYPES, *SOURCE_COLUMNS.names}.difference(_METADATA)
 POSITION_COLUMNS = frozenset({"_partition", "_offset"})
 
-FieldPath = tuple[str, ...]  # a column, and the struct fields within it
+type FieldPath = tuple[str, ...]  # a column, and the struct fields within it
 
 
 class RedactionSelection:

@@ -15,7 +15,7 @@ from jjq.plans.preconditions import check_may_change
 from jjq.storage.context import Context
 from jjq.storage.contracts import OffsetRange
 
-Authorize = Callable[[TopicRow], object]  # refuses the redaction of a copy by raising
+type Authorize = Callable[[TopicRow], object]  # refuses the redaction of a copy by raising
 
 
 class TableRedaction:

@@ -82,7 +82,7 @@ def _job_targets(context: Context, record: BatchRecord) -> Sequence[WrittenTopic
     if record.query.is_sink or record.query_id is None:
         return record.query.info.targets
     commits = last_batches(context.catalog.driver, record.query_id)
-    return [target for commit in commits for target in commit.query.info.targets]
+    return [*commit.query.info.targets for commit in commits]
 
 
 def _is_retired(context: Context, record: BatchRecord) -> bool:

@@ -12,7 +12,7 @@ from jjq.history.undone_commits import TableState
 from jjq.model import TopicRow
 from jjq.storage.context import Context
 
-OpenTopic = Callable[[Context, TopicRow], Topic]
+type OpenTopic = Callable[[Context, TopicRow], Topic]
 
 _BATCH_ROWS = 4096
 _FEED_COLUMNS = ("_change_type", "_commit_version")
@@ -79,7 +79,7 @@ class VersionContents:
 
 
 def _sum_of_digests(rows: pa.RecordBatchReader, schema: pa.Schema) -> int:
-    return sum(digest for batch in rows for digest in _digests(batch, schema))
+    return sum(*_digests(batch, schema) for batch in rows)
 
 
 def _digests(batch: pa.RecordBatch, schema: pa.Schema) -> Iterator[int]:

@@ -178,11 +178,7 @@ def _records_at(
 ) -> Iterator[tuple[int, pa.RecordBatch]]:
     """Reads the sorted offsets of all partitions together."""
     plans = locator.slices([(part, offsets[0], offsets[-1] + 1) for part, offsets in reads])
-    slices = [
-        log_slice
-        for (_, offsets), plan in zip(reads, plans, strict=True)
-        for log_slice in _slices_around(offsets, plan)
-    ]
+    slices = [*_slices_around(offsets, plan) for (_, offsets), plan in zip(reads, plans, strict=True)]
     cost.add_slices(slices)
     offset_arrays = {part.partition: pa.array(offsets, pa.int64()) for part, offsets in reads}
     for log_slices, read in latest.by_partition(slices, locator.read, user_schema, metadata):

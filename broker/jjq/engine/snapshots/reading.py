@@ -25,7 +25,7 @@ from jjq.storage.context import Context
 
 _AHEAD_BYTES = 4 << 20  # of each snapshot in object storage that is opened before its turn
 
-PlannedParts = list[tuple[SnapshotPlan, list[Slice]]]  # with the slices of each tail
+type PlannedParts = list[tuple[SnapshotPlan, list[Slice]]]  # with the slices of each tail
 
 
 def read(
@@ -103,7 +103,7 @@ def winning_records(
     context = locator.context
     topic = locator.topic
     times = latest.times_of(plan.part for plan, _ in planned_parts)
-    slices = [log_slice for _, tail in planned_parts for log_slice in tail]
+    slices = [*tail for _, tail in planned_parts]
     tail_columns = working_columns(topic, user_schema, metadata)
     tails = latest.by_partition(slices, latest.read_before(times, locator.read), *tail_columns)
 

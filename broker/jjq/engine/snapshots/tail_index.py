@@ -18,7 +18,7 @@ MAX_BYTES = 128 << 20  # of all tail indexes of a store
 _RUN_RATIO = 8  # each run is more than this many times as long as the next
 _SEARCH_ROWS = 500  # a binary search in Python takes about as long as Arrow needs to scan this many keys
 
-KeyChange = tuple[Any, int]  # `sequence_by` (or 0) and offset, so that the greater change wins
+type KeyChange = tuple[Any, int]  # `sequence_by` (or 0) and offset, so that the greater change wins
 
 
 class TailIndex(NamedTuple):
@@ -42,7 +42,7 @@ class TailIndex(NamedTuple):
 
     def find(self, keys: Sequence[bytes], later_changes: latest.Changes | None = None) -> dict[bytes, KeyChange]:
         """The winning change of each key that has one, in the index or among `later_changes` in any order."""
-        matches = [match for run in self.runs for match in _search(run, keys)]
+        matches = [*_search(run, keys) for run in self.runs]
         return dict(sorted([*matches, *(_scan(later_changes, keys) if later_changes else ())]))
 
 

@@ -88,4 +88,4 @@ def _normalise_ranges(
         if len(partition_ranges) > _MAX_RANGES:
             oldest_range = partition_ranges.pop(0)
             partition_ranges[0] = partition_ranges[0]._replace(start=oldest_range.start)
-    return [offset_range for partition_ranges in ranges_by_partition.values() for offset_range in partition_ranges]
+    return [*partition_ranges for partition_ranges in ranges_by_partition.values()]

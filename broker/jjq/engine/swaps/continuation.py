@@ -150,11 +150,7 @@ class Handover:
         }
         topic = self._open_topic(self._context, old_topic)
         intact_plans = topic._log.plan_intact(ranges)
-        tail = [
-            tail_slice
-            for p, offset_range in ranges.items()
-            for tail_slice in intact_plans.get(p) or topic.plan(p, *offset_range)
-        ]
+        tail = [*(intact_plans.get(p) or topic.plan(p, *offset_range)) for p, offset_range in ranges.items()]
         if tail and self._new_rows and is_compacted(topic):
             self._check_keys(old_topic, tail)
         return tail

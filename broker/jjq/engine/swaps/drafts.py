@@ -22,8 +22,8 @@ from jjq.scans.source import LogAccess
 from jjq.storage.context import Context
 from jjq.storage.reused_files import ReusedFile, with_append_time
 
-OpenTopic = Callable[[Context, TopicRow], Topic]  # an argument, because topic handles depend on this package
-_FileOrSlice = StagedFile | Slice
+type OpenTopic = Callable[[Context, TopicRow], Topic]  # an argument, because topic handles depend on this package
+type _FileOrSlice = StagedFile | Slice
 _SMALL_BYTES = 256 << 10
 _LAYOUT_SETTINGS = ("key", "sequence_by", "cleanup_policy")
 
@@ -151,7 +151,7 @@ def _plan_by_partition(log: LogAccess, contents: Sequence[_FileOrSlice]) -> list
     ranges = []
     for partition, partition_contents in contents_by_partition.items():
         slices = [content for content in partition_contents if isinstance(content, Slice)]
-        if (edges := [edge for log_slice in slices for edge in (log_slice.start, log_slice.end)]) != sorted(edges):
+        if (edges := [*(log_slice.start, log_slice.end) for log_slice in slices]) != sorted(edges):
             raise InvalidArgument(f"the offsets to keep in partition {partition} overlap or are out of order")
         start, end = (edges[0], edges[-1]) if edges else (0, 0)
         ranges.append((TablePart(partition, start, end, slices[0].lineage if slices else None, ()), start, end))

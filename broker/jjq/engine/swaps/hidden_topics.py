@@ -101,7 +101,7 @@ def statistics(context: Context, name: str | None) -> dict[str, list[dict[str, A
     for row in newest_first:
         if is_earlier(row.name) and row.id not in retired_ids:
             earlier_ids.setdefault(visible_name(row.name), []).append(row.id)
-    older_ids = {topic_id for ids in earlier_ids.values() for topic_id in ids[_LISTED_EARLIER_TOPICS:]}
+    older_ids = {*ids[_LISTED_EARLIER_TOPICS:] for ids in earlier_ids.values()}
     for row, _, closed_bytes in hidden_topics:
         topic = visible_name(row.name)
         size = max(closed_bytes, used_bytes.get(row.id, 0))

@@ -16,7 +16,7 @@ from jjq.storage.context import Context
 _MAX_OVERWRITES = 16  # earlier overwrites are joined into one, which includes the appends between them
 _MAX_REPORTED = 100  # partitions in one error, whose size gRPC limits
 
-OverwriteRanges = dict[str, list[int]]  # the start, end and lineage, by partition
+type OverwriteRanges = dict[str, list[int]]  # the start, end and lineage, by partition
 
 
 def key_of(point: OverwritePoint) -> str:

@@ -42,7 +42,7 @@ _LATER_PERIODS = 15  # recorded after the first period in which a topic was curr
 COPY_OF_REPLACED = Change("revert")  # the revert of a load also counts its removed rows
 _UNDO_OPERATIONS = "restore", "revert"
 
-OffsetsOf = Callable[[str], list[PartitionOffsets]]  # of a locked topic, by its ID
+type OffsetsOf = Callable[[str], list[PartitionOffsets]]  # of a locked topic, by its ID
 
 
 class VersionLabel(NamedTuple):

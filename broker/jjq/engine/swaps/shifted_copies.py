@@ -255,7 +255,7 @@ def _copy_segments(
         try:
             intact_ranges = [bounds for bounds in intact_ranges if bounds.start < bounds.end]
             pinned_reader = reader.pinned(intact_ranges)
-            if slices := [log_slice for bounds in intact_ranges for log_slice in pinned_reader.plan(*bounds)]:
+            if slices := [*pinned_reader.plan(*bounds) for bounds in intact_ranges]:
                 fill(context, open_topic, draft.id, source.id, slices, has_same_schemas=True)
         except DataLoss as error:
             raise SourceChanged from error

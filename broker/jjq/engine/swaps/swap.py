@@ -76,7 +76,7 @@ from jjq.storage.context import Context
 
 _log = logging.getLogger("jjq.topic")
 
-RenamePlan = Callable[[Statements, Mapping[str, TopicRow], OffsetsOf], Mapping[str, str]]
+type RenamePlan = Callable[[Statements, Mapping[str, TopicRow], OffsetsOf], Mapping[str, str]]
 
 
 def draft(
@@ -134,9 +134,7 @@ def draft(
         schema_version=version,
         new_id=partial(successor_id, old_topic.swap.continuation) if old_topic and mode == CORRECT else None,
         earlier_configs=(TopicConfig.from_dict(row.config) for row in _find_earlier_topics(context, old_topic)),
-        earlier_key_fields=(
-            field for row in _find_earlier_topics(context, old_topic) for field in topics.key_fields(row)
-        ),
+        earlier_key_fields=(*topics.key_fields(row) for row in _find_earlier_topics(context, old_topic)),
     )
     if old_topic and version > 1:
         context.catalog.driver.run(

@@ -172,7 +172,7 @@ def find_references(context: Context, digests: set[str]) -> list[dict[str, Any]]
 
 def share(context: Context, source_ids: list[str], target_id: str, start_offsets: Sequence[int] = ()) -> None:
     """Adds references for the records that were copied to another topic, so that their objects outlive the sources."""
-    rows = (row for source in source_ids for row in context.catalog.driver.rows("objects_of_topic", topic_id=source))
+    rows = (*context.catalog.driver.rows("objects_of_topic", topic_id=source) for source in source_ids)
     _add_references(context, target_id, rows, start_offsets)
 
 

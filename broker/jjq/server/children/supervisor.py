@@ -125,7 +125,7 @@ class _Supervisor:
             child_seconds = self._children[number].supervise(assignment)
             for duty, amount in child_seconds.items():
                 seconds[duty] += amount
-        delegated_duties = {duty for number in placement for duty in self._children[number].confirmed_duties}
+        delegated_duties = {*self._children[number].confirmed_duties for number in placement}
         self._work.runs_here = lambda duty: duty not in delegated_duties
         self._stop([number for number in self._children if number not in placement])
         self._placement.advance(TICK_S, seconds)

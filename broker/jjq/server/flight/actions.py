@@ -30,7 +30,7 @@ from jjq.store import Store
 
 _MAX_STAGED_FILES = 100_000
 MAX_RANGES = 100_000  # per request or ticket
-Action = Callable[..., Any]
+type Action = Callable[..., Any]
 ACTIONS: dict[str, Action] = {}
 
 log = logging.getLogger("jjq.server")

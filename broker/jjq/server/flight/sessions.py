@@ -13,7 +13,7 @@ import uuid
 from collections.abc import Callable, Mapping, Set
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any, NoReturn, Protocol, TypeVar
+from typing import Any, NoReturn, Protocol
 
 from pyarrow import flight
 
@@ -41,9 +41,6 @@ is_cancelled: ContextVar[Callable[[], bool]] = ContextVar("is_cancelled", defaul
 
 class SessionHandle(Protocol):
     def close(self) -> None: ...
-
-
-HandleT = TypeVar("HandleT", bound=SessionHandle)
 
 
 @dataclass(slots=True)
@@ -205,7 +202,9 @@ class FlightSession:
                 response.size = _RESPONSE_BYTES
                 response.acknowledged = True
 
-    def handle(self, number: int, kind: type[HandleT], create: Callable[[], HandleT]) -> HandleT:
+    def handle[HandleT: SessionHandle](
+        self, number: int, kind: type[HandleT], create: Callable[[], HandleT]
+    ) -> HandleT:
         """Return a handle, creating it on first use."""
         check_int(number, "handle")
         with self._mutex:

@@ -88,7 +88,7 @@ _PREFLIGHT_HEADERS = {
 def all_operations() -> list[Operation]:
     tables = [module.table for module in ROUTE_MODULES]
     tables += [pkgutil.resolve_name(path) for protocol in PROTOCOLS for path in protocol.http_routes]
-    return [operation for table in tables for operation in table.operations]
+    return [*table.operations for table in tables]
 
 
 class App:

@@ -31,7 +31,7 @@ class _RecordPush(NamedTuple):
     record: PendingRecord
 
 
-PushBatch = Callable[[str, Sequence[PendingRecord]], Sequence[Position]]
+type PushBatch = Callable[[str, Sequence[PendingRecord]], Sequence[Position]]
 
 
 class RecordPushes:

@@ -28,9 +28,9 @@ _JSON_TYPES = {
     "object": "an object",
 }
 
-TopicName = Annotated[str, Meta(extra_json_schema={"pattern": TOPIC_NAME})]
-Start = str | int | dict[str, Any]
-Bytes = str | dict[str, Any] | None
+type TopicName = Annotated[str, Meta(extra_json_schema={"pattern": TOPIC_NAME})]
+type Start = str | int | dict[str, Any]
+type Bytes = str | dict[str, Any] | None
 Columns = Annotated[
     dict[str, str], Meta(description="Types by column name, such as string, decimal(10,2) or list<int32>.")
 ]

@@ -380,7 +380,7 @@ class TopicBroadcaster:
         if isinstance(outcome, ReadLoss) and outcome.kind == "rewound":
             raise outcome.error
         batches, stop = ([], outcome.error.earliest) if isinstance(outcome, ReadLoss) else outcome
-        records = [record for batch in batches for record in to_records(topic.name, batch, topic.schema is None)]
+        records = [*to_records(topic.name, batch, topic.schema is None) for batch in batches]
         return self._encode_chunk(
             partition, start, stop, records, partition_read.offsets.start, partition_read.offsets.lineage
         )

@@ -19,7 +19,7 @@ from jjq.server.http.errors import RequestError
 from jjq.server.http.records import parse_start_json, parse_start_text
 from jjq.server.operations.internals import PartitionRequest, read, rewind_loss
 
-LogPositions = dict[int, LogPosition]  # the next offset and its lineage by partition
+type LogPositions = dict[int, LogPosition]  # the next offset and its lineage by partition
 
 NO_TOPICS = "none"
 _ID_CHARACTERS = 12

@@ -10,7 +10,7 @@ import socket
 import time
 import zlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, MutableMapping
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import SplitResult, parse_qsl, urlsplit
 
 from starlette.requests import cookie_parser
@@ -34,10 +34,9 @@ from jjq.server.operations.limits import check_limit
 from jjq.server.operations.redaction import without_paths
 from jjq.server.workers import LARGE_WRITE_BYTES, WorkKind, work_kind
 
-Result = TypeVar("Result")
-Scope = MutableMapping[str, Any]
+type Scope = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[MutableMapping[str, Any]]]
-Send = Callable[[MutableMapping[str, Any]], Awaitable[None]]
+type Send = Callable[[MutableMapping[str, Any]], Awaitable[None]]
 
 _BODY_PAUSE_S = 30.0  # longest pause within a body
 _DOCUMENT_BYTES = 8 << 20  # for JSON other than records, which can grow thirtyfold when parsed
@@ -166,7 +165,7 @@ class Request:
         """Open the topic named by the `topic` parameter. Blocks."""
         return self.store.topic(self.arguments["topic"])
 
-    async def read_topic(self, read: Callable[[Topic], Result]) -> Result:
+    async def read_topic[Result](self, read: Callable[[Topic], Result]) -> Result:
         """Call `read` with the request's topic in a thread, and again if a correction replaces the topic meanwhile."""
         name = self.arguments["topic"]
 
@@ -339,7 +338,7 @@ class Request:
         """Encode a potentially large response in a thread."""
         return await self.run(Json, content)
 
-    async def run(self, call: Callable[..., Result], *arguments: Any, **keywords: Any) -> Result:
+    async def run[Result](self, call: Callable[..., Result], *arguments: Any, **keywords: Any) -> Result:
         """Run a blocking call in a worker thread."""
         loop = asyncio.get_running_loop()
         return await loop.run_in_executor(self.state.executor, functools.partial(call, *arguments, **keywords))

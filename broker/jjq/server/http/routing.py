@@ -21,8 +21,8 @@ ARROW = "application/vnd.apache.arrow.stream"
 EVENTS = "text/event-stream"
 HTML = "text/html"
 
-Schema = Mapping[str, Any]
-Handler = Callable[..., Awaitable[Any]]  # receives the Request
+type Schema = Mapping[str, Any]
+type Handler = Callable[..., Awaitable[Any]]  # receives the Request
 BINARY = Annotated[str, msgspec.Meta(extra_json_schema={"format": "binary"})]
 _MAX_PARAMETERS = 50
 SCHEMAS: dict[str, Schema] = {}  # the named schemas that `schema_of` has referenced

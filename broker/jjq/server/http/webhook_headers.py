@@ -13,7 +13,7 @@ from jjq.base.checks import short_repr
 from jjq.server.auth.tokens import SECRET_PATTERN
 from jjq.server.http.errors import RequestError
 
-HeaderPairs = list[tuple[str, bytes]]
+type HeaderPairs = list[tuple[str, bytes]]
 
 _ATTRIBUTE_PREFIX = b"ce-"
 _RESERVED_PREFIX = "jjq-"

@@ -30,7 +30,7 @@ _FLUSH = ("flush.messages", "flush.ms")
 # This key is in a topic's `kafka_settings` while its policy does not allow its history.
 _SUSPENDED_HISTORY = "suspended.history.us"
 
-Parser = Callable[[str], Any]  # raises ValueError with what it expects
+type Parser = Callable[[str], Any]  # raises ValueError with what it expects
 
 
 def _integer_parser(low: int, high: int = _LONG_MAX) -> Parser:

@@ -19,7 +19,7 @@ from jjq.server.kafka.produce import NoMemory, ProduceGroup
 from jjq.server.kafka.session import KafkaSession, PendingInput
 from jjq.server.workers import LARGE_WRITE_BYTES
 
-Step = Callable[[], Awaitable[list[bytearray]]]
+type Step = Callable[[], Awaitable[list[bytearray]]]
 
 _LOOP_BYTES = LARGE_WRITE_BYTES  # of produce requests that the event loop decodes
 

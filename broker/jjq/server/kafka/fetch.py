@@ -44,7 +44,7 @@ _MEMORY_RETRY_S = 0.5
 # The first Fetch version that gets commit markers. kafka-python 2.0 uses 4, and takes a marker for a record.
 _MARKERS_FROM = 5
 
-_Slot = contextlib.AbstractContextManager[object]
+type _Slot = contextlib.AbstractContextManager[object]
 
 
 @dataclass(slots=True)

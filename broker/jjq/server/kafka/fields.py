@@ -110,7 +110,7 @@ class FrameReader:
             self.take(self.varint())
 
 
-FieldReader = Callable[[FrameReader], Any]
+type FieldReader = Callable[[FrameReader], Any]
 
 
 def reader(fields: tuple[Field, ...], version: int, flexible: bool) -> FieldReader:
@@ -201,7 +201,7 @@ def _rows_reader(fields: tuple[Field, ...], version: int) -> Callable[[FrameRead
     return lambda source, count: list(map(struct_class, layout.iter_unpack(source.take(count * layout.size))))
 
 
-FieldWriter = Callable[[Any, list[Any]], None]  # appends the encoded chunks of a value to a list
+type FieldWriter = Callable[[Any, list[Any]], None]  # appends the encoded chunks of a value to a list
 
 
 def writer(fields: tuple[Field, ...], version: int, flexible: bool) -> FieldWriter:

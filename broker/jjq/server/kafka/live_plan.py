@@ -134,7 +134,7 @@ class LivePlan:
     def keep_only(self, request: LiveRequest) -> None:
         """Forget the partitions that a request omits, so that a later request for them is not recognised."""
         self._topics = {topic.encoded_name: topic for topic, _ in request.topics}
-        requested_partitions = {partition for _, partitions in request.topics for partition in partitions}
+        requested_partitions = {*partitions for _, partitions in request.topics}
         for topic in self._topics.values():
             for partition in set(topic.partitions_by_number.values()) - requested_partitions:
                 del topic.partitions_by_number[partition.number]

@@ -14,7 +14,7 @@ from jjq.columns import compute as pc
 from jjq.columns.headers import null_headers
 from jjq.columns.schema import HEADERS
 
-Numbers = np.ndarray[Any, np.dtype[np.int64]]
+type Numbers = np.ndarray[Any, np.dtype[np.int64]]
 
 _MAX_HEADERS = 32  # of one record; each takes a pass over the batch
 # Arrow scalars for the empty byte string and for one zero byte. They are built from buffers because pa.scalar()

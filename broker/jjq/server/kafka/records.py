@@ -20,7 +20,7 @@ from jjq.server.kafka.compression import check_size, decompress
 from jjq.server.kafka.record_arrays import RecordColumns
 
 Buffer = bytes | memoryview
-Headers = list[tuple[str, bytes | None]]
+type Headers = list[tuple[str, bytes | None]]
 
 MAX_ITEMS = 1_000_000  # records and headers in one request
 NO_TIMESTAMP = -1

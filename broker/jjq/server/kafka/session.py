@@ -20,8 +20,10 @@ from jjq.server.kafka.transactions import inspection, retries
 from jjq.server.memory import Reservation
 from jjq.server.workers import LARGE_WRITE_BYTES, WorkKind, work_kind
 
-Exchange = tuple[Request, Reply]
-Handler = Callable[[Client, Request], Any]  # a coroutine function runs on the event loop, and any other in a thread
+type Exchange = tuple[Request, Reply]
+type Handler = Callable[
+    [Client, Request], Any
+]  # a coroutine function runs on the event loop, and any other in a thread
 
 _WORK_BY_API = {
     "Produce": WorkKind.WRITE,

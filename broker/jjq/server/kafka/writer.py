@@ -19,9 +19,9 @@ from jjq.server.operations.internals import internals
 from jjq.server.shared_core import record_batch_work
 from jjq.store import Store
 
-PartitionAppends = list[tuple[int, Append]]  # with their partitions
-OnWritten = Callable[[Exception | None], None]  # gets an unexpected error, and must not raise
-_TopicKey = tuple[str, str]  # a topic's ID and name; an append under an outdated name fails
+type PartitionAppends = list[tuple[int, Append]]  # with their partitions
+type OnWritten = Callable[[Exception | None], None]  # gets an unexpected error, and must not raise
+type _TopicKey = tuple[str, str]  # a topic's ID and name; an append under an outdated name fails
 _PAUSE_SHARE = 1 / 3
 _MAX_PAUSE_S = 0.01
 _MAX_THREADS = 64

@@ -196,7 +196,7 @@ class NsqSession:
             self._check_tls(name)
             with self._translate_errors(name):
                 if name in ACTIONS:
-                    ids = [message_id for command in batch for message_id in command.ids]
+                    ids = [*command.ids for command in batch]
                     consumer = self._require_consumer(name)
                     self._require_caller().authorize("channel.use", consumer.channel.topic.name)
                     self._output.append(consumer.settle(name, ids, number))

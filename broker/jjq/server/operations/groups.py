@@ -41,7 +41,7 @@ def set_offsets(store: Store, caller: Caller, name: str, starts: Mapping[str, Ma
     """Move a group in several topics, in one transaction. `starts` has each topic's offsets by partition."""
     if not starts:
         raise InvalidArgument("offsets must name at least one topic")
-    offsets = [offset for topic, start in starts.items() for offset in plan_reset(store, caller, name, start, topic)]
+    offsets = [*plan_reset(store, caller, name, start, topic) for topic, start in starts.items()]
     for topic in starts:
         caller.audit("group.reset", topic, group=name)
     set_group_offsets(store, name, offsets)

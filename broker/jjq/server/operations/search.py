@@ -26,7 +26,7 @@ _FIRST_ROWS = 256  # a page of the newest matches starts with this many records 
 _SEARCH_ROWS = 16 << 10
 _BATCH_BYTES = 1 << 20
 
-DecodeValues = Callable[[Sequence[Record]], Iterable[tuple[int, Any]]]  # as `avro_values.decode_each`
+type DecodeValues = Callable[[Sequence[Record]], Iterable[tuple[int, Any]]]  # as `avro_values.decode_each`
 
 
 class _SearchStep(NamedTuple):
@@ -70,7 +70,7 @@ def search(
         )
         steps = iter(heapq.merge(*partitions, key=attrgetter("timestamp"), reverse=True))
     else:
-        steps = (step for p, goal in stop_offsets.items() for step in scan.forwards(p, start[p], goal))
+        steps = (*scan.forwards(p, start[p], goal) for p, goal in stop_offsets.items())
     positions = dict(start)
     matches = list[Record]()
     size = 0

@@ -3,7 +3,6 @@
 import threading
 import time
 from collections.abc import Callable, Collection, Iterable
-from typing import TypeVar
 
 from jjq.access.by_name import by_name
 from jjq.api.topic import Topic
@@ -11,7 +10,6 @@ from jjq.errors import TopicDeleted
 
 _FRESH_S = 2.0  # handles expire because other processes may alter a topic's limits
 _PATIENCE_S = 1.0
-Result = TypeVar("Result")
 
 
 class RecentHandles:
@@ -84,7 +82,7 @@ class TopicHandles:
         self._topics.add(topic.name, topic)
         return topic
 
-    def push(self, name: str, push: Callable[[Topic], Result]) -> Result:
+    def push[Result](self, name: str, push: Callable[[Topic], Result]) -> Result:
         """Call `push` with a topic, creating it on first use. Repeat it whenever the topic is replaced."""
         topic = self.get(name) or self.add(self._open(name, push))
         try:
@@ -96,7 +94,7 @@ class TopicHandles:
                 raise  # a correction keeps the written records, so a repeat would duplicate them
         return self._push_to_current(name, push)
 
-    def _push_to_current(self, name: str, push: Callable[[Topic], Result]) -> Result:
+    def _push_to_current[Result](self, name: str, push: Callable[[Topic], Result]) -> Result:
         """Like `push`, but open a new handle for each attempt."""
 
         def reopen(name: str) -> Topic:

@@ -20,7 +20,7 @@ from jjq.storage.bucket.s3_lock import S3_LOCK
 from jjq.system import files
 lazy from jjq.storage.bucket import gcs
 
-Fetch = Callable[[int, int], pa.Buffer]  # reads a position and a length
+type Fetch = Callable[[int, int], pa.Buffer]  # reads a position and a length
 _CHUNKS_IN_FLIGHT = 4
 
 

@@ -18,7 +18,6 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
 
 import pyarrow as pa
 
@@ -29,9 +28,6 @@ from jjq.storage.bucket import object_url, request_pool
 from jjq.storage.bucket.object_client import Fetch, ObjectClient
 from jjq.storage.bucket.packs import file_of, locate_member, object_of
 from jjq.system import files
-
-Item = TypeVar("Item")
-Result = TypeVar("Result")
 
 OWNER = "owner"
 CHUNK_BYTES = 8 << 20
@@ -73,7 +69,7 @@ class ObjectStore:
         """The URL of an object without options, for display."""
         return f"{self.url.partition('?')[0]}/{file_of(key)}"
 
-    def request(self, operation: str, key: str, action: Callable[[ObjectClient, str], Result]) -> Result:
+    def request[Result](self, operation: str, key: str, action: Callable[[ObjectClient, str], Result]) -> Result:
         """Call `action` with the client and the key's path. Repeat it while throttled, and translate failures."""
         client_id = (os.getpid(), self.url)
         deadline = math.inf  # set at the first failure, because an upload alone may take longer than THROTTLED_S
@@ -210,7 +206,7 @@ class ObjectStore:
     # Many objects. The requests overlap. The first failure is raised once the requests in flight have ended.
 
     @staticmethod
-    def map(
+    def map[Item, Result](
         call: Callable[[Item], Result], items: Iterable[Item], size: Callable[[Item], int] | None = None
     ) -> Generator[Result]:
         """Yield `call(item)` in order, from the process's pool. See `request_pool.map_in_order`."""

@@ -44,8 +44,8 @@ _REQUEST_BYTES = READ_AHEAD_BYTES // WIDTH  # each request is charged at least t
 SLICES_AHEAD = 8
 _FILES_AHEAD = 4  # this many files are opened in advance, whatever their size
 
-OpenFile = Callable[[Slice, Segment], SealedReader]
-_Run = tuple[int, FieldNumbers | None]  # a run's number, and the columns that are fetched of it
+type OpenFile = Callable[[Slice, Segment], SealedReader]
+type _Run = tuple[int, FieldNumbers | None]  # a run's number, and the columns that are fetched of it
 
 
 class _RunFetch:
@@ -148,7 +148,7 @@ class ColdReader(SealedReader):
             fetch = self._fetches.get(run)
             if fetch is None or any(task.error for task in fetch.tasks):
                 self._drop_locked(run)
-                column_ranges = (byte_range for number in numbers for byte_range in self.byte_ranges(number, run[1]))
+                column_ranges = (*self.byte_ranges(number, run[1]) for number in numbers)
                 ranges = layout.join_ranges(column_ranges, _GAP_BYTES, _RUN_REQUESTS)
                 fetch = self._fetches[run] = _RunFetch(partial(CACHE.read, self.segment.uuid, self._file), ranges)
                 self.mapped_bytes += fetch.bytes

@@ -1,7 +1,7 @@
 """A partition's newest records in memory. Each conversion of them is kept, so that consumers can share it."""
 
 from collections.abc import Callable, Hashable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import pyarrow as pa
 
@@ -13,8 +13,7 @@ from jjq.storage.upkeep import Batches
 MAX_BYTES = 256 << 10  # a larger batch is read from storage, where its fixed costs no longer matter
 _DECODED_ROWS = 64  # up to this many rows are decoded without pyarrow
 
-Form = TypeVar("Form")
-Values = list[Sequence[Any]]  # see `RowCodec`
+type Values = list[Sequence[Any]]  # see `RowCodec`
 
 
 class RecentBatch:
@@ -44,7 +43,7 @@ class RecentBatch:
         self.forms: dict[Hashable, Any] = {}
         self.valid_at = float("-inf")
 
-    def form(self, key: Hashable, convert: Callable[[], Form]) -> Form:
+    def form[Form](self, key: Hashable, convert: Callable[[], Form]) -> Form:
         """Return the conversion named `key`. Only the first consumer to ask for it calls `convert`."""
         conversion: Form | None = self.forms.get(key)
         if conversion is None:

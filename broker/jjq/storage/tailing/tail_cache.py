@@ -10,8 +10,10 @@ from jjq.storage.batch_size import estimate_bytes
 from jjq.storage.tailing.recent import MAX_BYTES, RecentBatch
 from jjq.system.notification import Listener
 
-PartitionKey = tuple[str, int]  # topic ID and partition
-ReaderPosition = tuple[TopicRow, int, int, int | None]  # the topic as a reader knows it, partition, offset and lineage
+type PartitionKey = tuple[str, int]  # topic ID and partition
+type ReaderPosition = tuple[
+    TopicRow, int, int, int | None
+]  # the topic as a reader knows it, partition, offset and lineage
 
 _LIVE_ROWS = 1024  # a consumer that lags by more catches up from storage
 _VALID_S = 0.1  # a waiting read returns cached records only if they were known to be valid this recently

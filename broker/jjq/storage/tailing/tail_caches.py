@@ -18,8 +18,8 @@ _PATIENCE_S = 1.0  # a reader waits this long for another reader's check, and th
 _SWEEP_SHARE = 20  # checks of all partitions use at most 1/20 (5%) of a core
 _NO_PARTITIONS: dict[int, TailCache] = {}
 
-_ReadPositions = list[tuple[TailCache, int]]
-_Reader = tuple[Collection[PartitionKey], set[TailCache], weakref.ref[Listener]]
+type _ReadPositions = list[tuple[TailCache, int]]
+type _Reader = tuple[Collection[PartitionKey], set[TailCache], weakref.ref[Listener]]
 
 
 class TailCaches:
@@ -46,7 +46,7 @@ class TailCaches:
 
     def all(self, topic_id: str | None = None) -> list[TailCache]:
         topics = self._topics.copy().values() if topic_id is None else [self._topics.get(topic_id, {})]
-        return [cache for topic in topics for cache in topic.copy().values()]
+        return [*topic.copy().values() for topic in topics]
 
     # Readers
 

@@ -10,14 +10,11 @@ import functools
 import math
 import time
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 lazy import asyncio
 
 from jjq.base.backoff import Backoff
 from jjq.storage.tailing.tail_cache import Wait
 from jjq.system.notification import Listener, safety_poll_s
-
-Outcome = TypeVar("Outcome")
 
 _FIRST_PAUSE_S = 0.0005
 _LONGEST_PAUSE_S = 0.02
@@ -53,7 +50,7 @@ class WaitLoop:
         self._deadline = self._started_at
         self._listener.wake()
 
-    def until(
+    def until[Outcome](
         self,
         attempt: Callable[[Wait], Outcome],
         max_sleep_s: Callable[[], float] = safety_poll_s,
@@ -84,7 +81,7 @@ class WaitLoop:
                 should_arm = pause > 0 and not listener.sleep(token, pause)
             wait = self.next_attempt()
 
-    async def until_async(
+    async def until_async[Outcome](
         self, attempt: Callable[[Wait], Awaitable[Outcome]], max_sleep_s: Callable[[], float] = safety_poll_s
     ) -> Outcome:
         """Awaits `attempt` until it returns a true value or the deadline has passed, and returns its last result.
@@ -100,7 +97,7 @@ class WaitLoop:
                     self._token, min(self._pause_s(), max_sleep_s(), remaining_s + _TIMER_S)
                 )
 
-    async def until_in_thread(
+    async def until_in_thread[Outcome](
         self,
         attempt: Callable[[Wait], Outcome],
         max_sleep_s: Callable[[], float] = safety_poll_s,

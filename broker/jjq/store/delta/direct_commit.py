@@ -19,7 +19,7 @@ from jjq.store.delta.location import DeltaLocation
 from jjq.store.delta.partition_values import partition_of
 from jjq.store.delta.position import SavedState
 
-LogAction = dict[str, dict[str, Any]]
+type LogAction = dict[str, dict[str, Any]]
 # The table features that need no further fields or actions in a commit that adds and removes whole files.
 _SUPPORTED_FEATURES = {
     "appendOnly", "changeDataFeed", "checkConstraints", "columnMapping", "deletionVectors", "domainMetadata",

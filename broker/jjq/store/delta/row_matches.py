@@ -14,8 +14,8 @@ from jjq.store.delta.file_writer import chunks
 from jjq.store.delta.source import Batches
 from jjq.store.delta.table import ExportTable
 
-RowTest = Callable[[pa.RecordBatch], pa.Array]
-Matches = dict[DataFile, pa.BooleanArray]  # for each file with a matching row, whether each of its rows matches
+type RowTest = Callable[[pa.RecordBatch], pa.Array]
+type Matches = dict[DataFile, pa.BooleanArray]  # for each file with a matching row, whether each of its rows matches
 _TESTED_BYTES = 8 << 20
 
 

@@ -18,8 +18,8 @@ from jjq.scans.scan import Scan
 from jjq.store.delta.layout import ExportLayout, delta_type
 from jjq.store.delta.position import ExportPosition
 
-Batches = Iterator[pa.RecordBatch]
-RangesByPartition = Mapping[int, Sequence[range]]  # ascending offsets by partition; no entry or range is empty
+type Batches = Iterator[pa.RecordBatch]
+type RangesByPartition = Mapping[int, Sequence[range]]  # ascending offsets by partition; no entry or range is empty
 
 
 def position_of(topic: Topic) -> ExportPosition:

@@ -22,7 +22,7 @@ from pyspark_jjq.read.event_time.column import (
     times_of,
 )
 
-Times = NDArray[np.int64]
+type Times = NDArray[np.int64]
 
 # The limits of a block without statistics. The driver holds the times of one block.
 _BLOCK_ROWS = 1 << 18
@@ -85,7 +85,7 @@ class TopicTimes:
         """
         file_blocks = self._cover_slices(partitions, batches=False)
         batch_blocks = self.split_into_batches([block for block in file_blocks if block.is_unknown or block.nulls])
-        return [child for block in file_blocks for child in batch_blocks.get(block, [block])]
+        return [*batch_blocks.get(block, [block]) for block in file_blocks]
 
     def split_into_batches(self, files: Sequence[TimeBlock]) -> dict[TimeBlock, list[TimeBlock]]:
         """Map each file's block to the blocks of its batches, from its footer. `files` must be in offset order."""
@@ -104,7 +104,7 @@ class TopicTimes:
 
     def _cover_slices(self, partitions: Sequence[Sequence[Slice]], *, batches: bool) -> list[TimeBlock]:
         """Return a block for each batch or file that has statistics, and blocks of unknown times for the gaps."""
-        slices = [chunk for group in partitions for chunk in group]
+        slices = [*group for group in partitions]
         name = statistics_name(self._column.path)
         statistics = self._topic.reader.bounds(slices, [name], batches=batches) if slices else ()
         unknown_blocks = _split_unknown_slices if batches else functools.partial(map, TimeBlock)

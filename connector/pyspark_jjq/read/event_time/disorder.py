@@ -19,7 +19,7 @@ from pyspark_jjq.read.planning import ceil_div
 
 log = logging.getLogger("jjq.spark")
 
-BacklogSlices = Iterable[tuple[Topic, Sequence[Sequence[Slice]]]]
+type BacklogSlices = Iterable[tuple[Topic, Sequence[Sequence[Slice]]]]
 
 _HOUR_US = 3600 * 10**6  # what counts as far older; a source does not know the watermark's delay
 # Limits on the effort for one backlog.

@@ -18,7 +18,9 @@ from pyspark_jjq.read.event_time.column import LAST_TIME, NULL_TIME
 from pyspark_jjq.read.offsets import Backlog, StreamOffsets
 from pyspark_jjq.read.planning import ceil_div
 
-RangesByPartition = dict[tuple[str, int], list[tuple[int, int]]]  # ordered offset ranges, by topic ID and partition
+type RangesByPartition = dict[
+    tuple[str, int], list[tuple[int, int]]
+]  # ordered offset ranges, by topic ID and partition
 
 _FULL_SHARE = 1 + 1e-9  # the limit, with room for rounding
 _MAX_UNCERTAIN_SHARE = 0.5  # how much of a range may be in blocks that it cuts without a sample
@@ -119,7 +121,7 @@ class BacklogReplay:
         """Replace the blocks of whole files with those of their batches."""
         for topic_id, topic_files in _group_by_topic(files).items():
             subblocks = self._topics[topic_id].split_into_batches(topic_files)
-            self._blocks = [child for block in self._blocks for child in subblocks.get(block, [block])]
+            self._blocks = [*subblocks.get(block, [block]) for block in self._blocks]
 
     def _estimate_end(self, first_time: int) -> _Estimate | None:
         """Estimate the end of the range that starts at `first_time`. Returns None if all remaining rows fit."""
@@ -164,7 +166,7 @@ class BacklogReplay:
                 rows_per_range = int(1 / row_size)
                 subblock_rows = ceil_div(max(block.rows, rows_per_range), _MAX_SUBBLOCKS)
                 subblocks[block] = list(block.split(block_times, subblock_rows))
-        self._blocks = [child for block in self._blocks for child in subblocks.get(block, [block])]
+        self._blocks = [*subblocks.get(block, [block]) for block in self._blocks]
         all_times = np.concatenate(times)
         read_count = np.count_nonzero(all_times < first_time)
         order = np.argsort(all_times, kind="stable")[read_count:]

@@ -64,7 +64,7 @@ class CopySet:
         """Moves a copy's runs from memory to disk if they are large. Raises NoRoom."""
         if copy.memory_bytes <= MEMORY_BYTES:
             return copy
-        records = last_of_each_key([chunk for run in copy.memory_runs for chunk in run.chunks])
+        records = last_of_each_key([*run.chunks for run in copy.memory_runs])
         disk_run = run_on_disk([records], self.on_evicted)
         return replace(copy, disk_runs=(*copy.disk_runs, disk_run), memory_runs=())
 

@@ -131,7 +131,7 @@ def read_changes(
     plans = log.slices(
         [(_whole_partition(topic, bounds), end_offsets[bounds.partition], bounds.end) for bounds in targets]
     )
-    slices = [log_slice for partition_slices in plans for log_slice in partition_slices]
+    slices = [*partition_slices for partition_slices in plans]
     metadata = tuple(dict.fromkeys((*copy.metadata, "_partition", "_offset")))
     batches = []
     free_bytes = STEP_BYTES

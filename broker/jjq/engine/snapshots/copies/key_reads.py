@@ -54,7 +54,7 @@ def read_parts(context: Context, topic: Topic, request: TableRead) -> Iterator[p
     topic = topic._fixed_handle()
     if not topic.key or request.deletes or not request.parts or not could_be_copied(topic, request.parts, request.user):
         return reading.read(context, topic, request)
-    keys = binary_array([key for part in request.parts for key in part.keys or ()]).unique()
+    keys = binary_array([*(part.keys or ()) for part in request.parts]).unique()
     user_schema = latest.with_delete_marker(topic, request.user)
     metadata = tuple(dict.fromkeys((*request.metadata, "_key", "_offset", "_partition")))
     search = CopySearch(context, topic, [*user_schema.names, *metadata])

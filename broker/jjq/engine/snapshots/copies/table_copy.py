@@ -55,7 +55,7 @@ class TableCopy:
 
     @functools.cached_property
     def files(self) -> list[str]:
-        return [file for run in self.disk_runs for file in run.files]
+        return [*run.files for run in self.disk_runs]
 
     @property
     def first_partition(self) -> int:
@@ -94,7 +94,7 @@ class TableCopy:
                 if record is not None:
                     return [pa.concat_batches([record.select(names)])]  # a slice would keep the run alive
             return []
-        batches = [batch for run in newest_first for batch in run.candidates(keys, names)]
+        batches = [*run.candidates(keys, names) for run in newest_first]
         if not batches:
             return []
         candidates = pa.Table.from_batches(batches)

@@ -142,7 +142,7 @@ def _read_page(request: Request, topic: Topic) -> dict[str, Any]:
     if end_cursor:
         cursor = parse_cursor(end_cursor) or {}
         if topic_key(topic.id) not in cursor:  # the topic may have been replaced since the first page
-            matching_ids = (topic_id for key in cursor for topic_id in find_replaced(topic, "id", key))
+            matching_ids = (*find_replaced(topic, "id", key) for key in cursor)
             topic = topic_of_table(request, topic, next(matching_ids, topic.id))
     scan = Scan(
         topic,

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import functools
 from collections.abc import Awaitable
-from typing import Any, TypeVar
+from typing import Any
 
 from starlette.responses import Response
 
@@ -26,7 +26,6 @@ from jjq.server.operations.reports import hide_location
 
 table = RouteTable("Monitoring")
 
-Result = TypeVar("Result")
 
 _STREAM_INTERVAL_S = 2.0
 _SCRAPE_TIMEOUT_S = 10.0  # Prometheus's default
@@ -200,7 +199,7 @@ async def metrics(request: Request) -> Response:
     state = request.state
     wait_s = _scrape_timeout_s(request) * _SCRAPE_SHARE
 
-    async def or_none(answer: Awaitable[Result]) -> Result | None:
+    async def or_none[Result](answer: Awaitable[Result]) -> Result | None:
         with contextlib.suppress(JjqError, TimeoutError):  # a failing store must still report jjq_healthy
             return await asyncio.wait_for(answer, wait_s)
         return None

@@ -17,8 +17,8 @@ class ListedTopic(NamedTuple):
 
 
 Topics = Mapping[str, ListedTopic]  # by name
-Subscriptions = Mapping[str, frozenset[str]]  # topic names by member
-Assignment = Mapping[str, frozenset[Partition]]  # by member
+type Subscriptions = Mapping[str, frozenset[str]]  # topic names by member
+type Assignment = Mapping[str, frozenset[Partition]]  # by member
 
 
 def _subscribers_by_topic(topics: Topics, subscriptions: Subscriptions) -> dict[str, list[str]]:

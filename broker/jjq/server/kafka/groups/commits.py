@@ -17,7 +17,7 @@ from jjq.server.kafka.transactions.coordinator import add_pending_offsets
 from jjq.server.operations.internals import internals
 
 USE_PERMISSION = PERMISSION_FOR["subscriber.use"]
-PartitionErrors = dict[tuple[str, int], Code]  # errors by topic and partition
+type PartitionErrors = dict[tuple[str, int], Code]  # errors by topic and partition
 
 _MAX_METADATA = 4096  # per committed offset, as in Kafka
 _AUDITED_PER_HOUR = 10

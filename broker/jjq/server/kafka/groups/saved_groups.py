@@ -9,7 +9,7 @@ import base64
 import contextlib
 import time
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from jjq.errors import JjqError, StoreReadOnly, Unauthorized
 from jjq.server.kafka.codes import Code, KafkaError
@@ -21,8 +21,6 @@ from jjq.server.kafka.groups.turns import CatalogTurns
 from jjq.server.kafka.messages import assigned_partitions
 from jjq.server.kafka.state import ServerState
 from jjq.server.operations.internals import GroupState, Membership, SavedMember, cluster_of, internals
-
-Result = TypeVar("Result")
 
 RENEW_S = 10.0
 
@@ -189,7 +187,9 @@ class SavedConsumerGroup(_PersistentGroup):
                     self.close(Code.NOT_COORDINATOR)
         return new_state
 
-    async def commit(self, check: Callable[[ConsumerGroup], None], write: Callable[[int], Result | None]) -> Result:
+    async def commit[Result](
+        self, check: Callable[[ConsumerGroup], None], write: Callable[[int], Result | None]
+    ) -> Result:
         """Validate a commit with `check`, and then `write` it with the current generation.
 
         `write` returns None if the generation has changed in between. The second attempt holds the lock on changes,
@@ -236,7 +236,7 @@ class SavedConsumerGroup(_PersistentGroup):
         self._owner.start_task(self.change(lambda value: value.expire(now)))
 
 
-AnyGroup = SavedClassicGroup | SavedConsumerGroup
+type AnyGroup = SavedClassicGroup | SavedConsumerGroup
 
 
 class SavedGroups:
@@ -313,7 +313,7 @@ class SavedGroups:
         if renewals := [(group.name, group.revision, group.lifetime_s) for group in self.active_groups.values()]:
             await self.call(self.catalog.renew, renewals)
 
-    async def call(self, function: Callable[..., Result], *arguments: Any) -> Result:
+    async def call[Result](self, function: Callable[..., Result], *arguments: Any) -> Result:
         """Run in a thread. After a failure of the store, clients look for the coordinator again and retry."""
         try:
             async with self._turns.take() if self.state.is_local else contextlib.nullcontext():

@@ -14,7 +14,7 @@ from jjq.server.kafka.transactions.coordinator import change_transaction, fence_
 from jjq.server.kafka.transactions.transaction import BufferedBatch, Transaction, TransactionBatch
 from jjq.server.operations.internals import SpilledChunk, StaleSpill, TransactionRow, store_time_us
 
-Write = tuple[Topic, int, Append]
+type Write = tuple[Topic, int, Append]
 
 
 def buffer_in_transaction(client: Client, name: str, writes: Sequence[Write]) -> list[KafkaError | None]:

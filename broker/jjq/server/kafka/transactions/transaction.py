@@ -18,7 +18,7 @@ _NAME_LISTS = {"writable": -1, "sources": -2}
 
 Partition = tuple[str, int]
 Producer = tuple[int, int]  # its ID and epoch
-Serial = tuple[int, int, int]  # identifies one transaction
+type Serial = tuple[int, int, int]  # identifies one transaction
 
 
 class TransactionBatch(NamedTuple):

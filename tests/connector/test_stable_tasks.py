@@ -76,10 +76,10 @@ def events(store, monkeypatch, tmp_path):
             evict_everything(store)
             assert not any(segment.local for segment in store.topic("t").segments() if segment.rows)
         close_stores()
-        monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(64), raising=False)
+        monkeypatch.setattr(os, "process_cpu_count", lambda: 64)
         yield "evicted, and restarted on more cores"
 
-    monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(2), raising=False)
+    monkeypatch.setattr(os, "process_cpu_count", lambda: 2)
     return happen()
 
 

@@ -57,7 +57,7 @@ def job(cli: Invocation, path: bool, name: str, arguments: Sequence[str]) -> int
     _require_modules("spark", "pyspark")
     settings = (
         "spark.sql.session.timeZone=UTC",
-        f"spark.sql.shuffle.partitions={os.cpu_count() or 1}",
+        f"spark.sql.shuffle.partitions={os.process_cpu_count() or 1}",
         "spark.ui.showConsoleProgress=false",
         f"spark.driver.extraJavaOptions=-Dlog4j2.configurationFile={(_find_jobs_root() / 'conf/log4j2-quiet.properties').as_uri()}",
     )

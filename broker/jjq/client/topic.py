@@ -2,6 +2,7 @@
 
 import bisect
 import contextlib
+import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import fields
 from pathlib import Path
@@ -376,9 +377,8 @@ class RemoteReader:
 
     def plan_all(self, ranges: Sequence[Sequence[int]]) -> list[list[Slice] | None]:
         plans: list[list[Slice] | None] = []
-        for start in range(0, len(ranges), _PLANNED_AT_ONCE):
-            range_chunk = list(ranges[start : start + _PLANNED_AT_ONCE])
-            reply = self._ask("plan_all", ranges=range_chunk, files=self._wants_files)
+        for range_batch in itertools.batched(ranges, _PLANNED_AT_ONCE, strict=False):
+            reply = self._ask("plan_all", ranges=list(range_batch), files=self._wants_files)
             plans += [None if plan is None else self._unpack_slices(plan) for plan in reply]
         return plans
 
@@ -440,10 +440,8 @@ class RemoteReader:
         With `batches`, the statistics are per batch instead of per file.
         """
         ranges_by_verdict: dict[bool | None, _OffsetRanges] = {False: {}, None: {}, True: {}}
-        for index in range(0, len(slices), _PRUNED_AT_ONCE):
-            for partition, start, end, bounds in self.bounds(
-                slices[index : index + _PRUNED_AT_ONCE], columns, batches=batches
-            ):
+        for slice_batch in itertools.batched(slices, _PRUNED_AT_ONCE, strict=False):
+            for partition, start, end, bounds in self.bounds(slice_batch, columns, batches=batches):
                 passes = decide_from_statistics(tests, dict(zip(columns, bounds, strict=True)))
                 ranges_by_verdict[passes].setdefault(partition, []).append((start, end))
         return ranges_by_verdict[False], ranges_by_verdict[None]

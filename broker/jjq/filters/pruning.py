@@ -176,7 +176,7 @@ def _matching_ranges(predicate: Compare | OneOf, to_int: Callable[[Any], int]) -
             return [(_LOWEST, _HIGHEST)]
         constants = predicate.sorted_constants
         group_size = len(constants) // _MAX_RANGES + 1
-        groups = (constants[start : start + group_size] for start in range(0, len(constants), group_size))
+        groups = itertools.batched(constants, group_size, strict=False)
         return [(to_int(group[0]), to_int(group[-1]) + 1) for group in groups]
     edge = to_int(predicate.constant) + (predicate.function in ("less_equal", "greater"))
     return [(_LOWEST, edge) if predicate.function.startswith("less") else (edge, _HIGHEST)]

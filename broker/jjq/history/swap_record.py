@@ -24,7 +24,7 @@ class SwapRecord(NamedTuple):
     """
 
     at: int = 0  # when the topic got its current name
-    names: Mapping[str, str] = {}  # all names that were given out then, by topic ID
+    names: Mapping[str, str] = frozendict()  # all names that were given out then, by topic ID
     origin: str | None = None  # see `TopicRow.table_id`
     history_from: int = 0  # when it first took the place of another topic
     swapped_at: int = 0  # when it last became visible or hidden
@@ -32,7 +32,9 @@ class SwapRecord(NamedTuple):
     current_during: Sequence[Sequence[int]] = ()  # the start and end of finished periods in which it was visible
     last_visible_as: str | None = None
     first_epoch_s: int = 0  # see engine/swaps/succession.py
-    changed_settings: Mapping[str, int] = {}  # when a replacement or revert of the table last changed each setting
+    changed_settings: Mapping[str, int] = (
+        frozendict()
+    )  # when a replacement or revert of the table last changed each setting
     continues: Mapping[str, Any] | None = None  # a `Continuation`
     pushed_before: Sequence[int] = ()  # the table's pushed records and bytes, less those that this topic counts itself
     former_ends: Sequence[int] = ()  # of all partitions, if a replacement has removed some

@@ -65,10 +65,10 @@ class Unpacker:
             key = alias_key(str(moves[0].copy.key), topic_id, name) if moves else segment_key(topic_id, partition, name)
             moves.append(_MemberMove(topic_id, partition, member, replace(member, uuid=name, key=key)))
         files = list(moves_by_file)
-        for start in range(0, len(files), _MOVES_AT_ONCE):
+        for file_batch in itertools.batched(files, _MOVES_AT_ONCE, strict=False):
             if self._run.stop and self._run.stop.is_set():
                 return
-            self._move_members({file: moves_by_file[file] for file in files[start : start + _MOVES_AT_ONCE]})
+            self._move_members({file: moves_by_file[file] for file in file_batch})
 
     def _move_members(self, moves_by_file: Mapping[str, Sequence[_MemberMove]]) -> None:
         """Downloads pack members, uploads each intact one separately, and swaps the copies into the catalog."""

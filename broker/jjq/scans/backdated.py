@@ -41,7 +41,7 @@ def offset_ranges_by_time(
     start: Any,
     end: Any,
     ranges: Mapping[int, OffsetInterval],
-    limits: Mapping[int, int] = {},
+    limits: Mapping[int, int] = frozendict(),
     *,
     skip: bool,
 ) -> dict[int, list[OffsetInterval]]:

@@ -319,7 +319,7 @@ class CommitBatch(NamedTuple):
     also: Callable[[Statements, Positions], None] | None
     scope: str | None
     check: Callable[[], None] | None = None
-    changes: Mapping[str, Change] = {}  # by the ID of each topic that gets a version
+    changes: Mapping[str, Change] = frozendict()  # by the ID of each topic that gets a version
     is_checked: bool = False  # the caller has passed the files to `SegmentSink.check`
 
     def rows_by_partition(self, topic_id: str) -> Counter[int]:

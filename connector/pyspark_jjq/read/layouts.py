@@ -57,9 +57,7 @@ def pack(options: SourceOptions, slices: Sequence[Sequence[Slice]], read_share: 
 
     `read_share` is the fraction of the stored bytes that belongs to the selected columns.
     """
-    cores = os.cpu_count() or 1
-    if hasattr(os, "sched_getaffinity"):
-        cores = len(os.sched_getaffinity(0))
+    cores = os.process_cpu_count() or 1
     min_tasks = options.min_partitions or 1
     max_rows = options.max_records_per_partition
     return planning.plan_tasks(

@@ -36,7 +36,7 @@ from jjq.model import check_name
 
 Message = dict[str, Any]
 type Handler = Callable[[Message], object]
-type ExceptionHandler = Callable[[BaseException, "PubSub", "PubSubWorkerThread"], object]
+type ExceptionHandler = Callable[[BaseException, PubSub, PubSubWorkerThread], object]
 
 _BACKLOG_MESSAGES = 1000
 _BACKLOG_BYTES = 8 << 20

@@ -16,7 +16,7 @@ from jjq.storage.context import Context
 class JobLag(NamedTuple):
     records: int | None  # None if it is unknown
     lost: int = 0  # records that were deleted before the job read them
-    first_unread_offsets: Mapping[int, int] = {}  # the offset in each partition that has unread records
+    first_unread_offsets: Mapping[int, int] = frozendict()  # the offset in each partition that has unread records
 
 
 class TopicListing:

@@ -162,7 +162,7 @@ def plan(
     for (kind, _), group in itertools.groupby(segments, category):
         neighbours = list(group)
         if kind == "arrows":  # their sealed size is unknown, so `SegmentWriter.write` decides where to stop
-            seals += [neighbours[start : start + MAX_INPUTS] for start in range(0, len(neighbours), MAX_INPUTS)]
+            seals += map(list, itertools.batched(neighbours, MAX_INPUTS, strict=False))
         elif kind == "arrow":
             for tier in [neighbours] if has_ended else _group_by_tier(neighbours):
                 merges += [

@@ -4,6 +4,8 @@ A file whose records have expired or were deleted stays for `GRACE_US`, so that 
 that was only rewritten stays for `REWRITTEN_GRACE_US`, because its readers plan again and get the same rows.
 """
 
+import itertools
+
 from jjq.config import GRACE_US, REWRITTEN_GRACE_US
 from jjq.errors import StoreError
 from jjq.storage.context import Context
@@ -55,8 +57,7 @@ class GarbageCollector:
         if self._run.may_remove is not None:
             due_keys = list(filter(self._run.may_remove, due_keys))
         self._housekeeping.begin_collection()
-        for start in range(0, len(due_keys), _BATCH_ROWS):
-            keys = due_keys[start : start + _BATCH_ROWS]
+        for keys in itertools.batched(due_keys, _BATCH_ROWS, strict=False):
             # The row of a staged file outlives it, because the row is what rejects a second commit of that file.
             staged_keys = {key for key in keys if self._removes_promptly and self._housekeeping.was_staged(key)}
             removed_keys = {key for key in keys if self._remove(key)}

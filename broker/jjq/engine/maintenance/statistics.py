@@ -1,6 +1,7 @@
 """Copies the min/max statistics of sealed files into the catalog, so that planning need not open the files."""
 
 import functools
+import itertools
 import threading
 import time
 from collections import Counter
@@ -35,10 +36,9 @@ def copy_statistics(context: Context, stop: threading.Event | None) -> None:
         except FileNotFoundError, DamagedSegment, TopicDeleted:  # readers and `verify` report damage
             return []
 
-    for start in range(0, len(due_files), _FILES_PER_TRANSACTION):
+    for files in itertools.batched(due_files, _FILES_PER_TRANSACTION, strict=False):
         if stop is not None and (stop.is_set() or time.monotonic() > deadline):
             return
-        files = due_files[start : start + _FILES_PER_TRANSACTION]
         in_bucket = any(key for *_, key in files)
         rows_by_file = (
             map_concurrently(read_statistics, files, FOOTERS_AT_ONCE) if in_bucket else map(read_statistics, files)

@@ -41,7 +41,7 @@ from jjq.storage.upkeep import Batches
 
 WAIT_S = 600.0  # how long a redaction waits for running maintenance
 _NO_OFFSETS = pa.array([], pa.int64())
-type SearchedFiles = dict[FileKey, SearchedFile["Redaction"]]
+type SearchedFiles = dict[FileKey, SearchedFile[Redaction]]
 
 
 def await_pending_transactions(context: Context, topic: Topic, where: Where, columns: Sequence[str] | None) -> None:

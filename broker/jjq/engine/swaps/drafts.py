@@ -57,7 +57,7 @@ def fill(
     draft_id: str,
     source_id: str,
     contents: Sequence[_FileOrSlice],
-    file_end_offsets: Mapping[str, int] | None = {},
+    file_end_offsets: Mapping[str, int] | None = frozendict(),
     *,
     inline_bytes: int = 0,
     is_tail: bool = False,

@@ -7,7 +7,6 @@ duty back while it restarts a child, because whatever killed that one might kill
 import contextlib
 import logging
 import os
-import sys
 import threading
 import time
 from collections import defaultdict
@@ -34,9 +33,7 @@ def child_limit(settings: ServerSettings) -> int:
     """Return the largest number of children. By default, a machine with one core has none."""
     if settings.child_processes is not None:
         return settings.child_processes
-    cores = os.cpu_count() or 1
-    if sys.platform == "linux":
-        cores = len(os.sched_getaffinity(0))
+    cores = os.process_cpu_count() or 1
     return min(cores, _DEFAULT_LIMIT) if cores > 1 else 0
 
 

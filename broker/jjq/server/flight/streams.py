@@ -283,7 +283,7 @@ class _AppendStream:
         number = None if fields.get("id") is None else check_int(fields["id"], "id")
         push_id = None if number is None or self._producer is None else (self._producer, number)
 
-        def act(receipts: Mapping[int, tuple[int, int]] = {}) -> Any:
+        def act(receipts: Mapping[int, tuple[int, int]] = frozendict()) -> Any:
             # Authorize inside `act`, so that the retry of a completed append is never refused.
             call.authorize_push(self._topic_id, batch.num_rows, buffer_bytes(batch), self._name)
             check_rows(topic, batch)

@@ -26,7 +26,7 @@ def browse(
     limit: int,
     *,
     backwards: bool,
-    offset_ranges: Mapping[int, Sequence[OffsetInterval]] = {},
+    offset_ranges: Mapping[int, Sequence[OffsetInterval]] = frozendict(),
 ) -> RecordPage:
     """Read a page of records, merged by time: from `positions` on, or with `backwards`, before `positions`.
 

@@ -48,7 +48,7 @@ def search(
     displayed: bool = False,
     decode: DecodeValues | None = None,
     backwards: bool = False,
-    offset_ranges: Mapping[int, Sequence[OffsetInterval]] = {},
+    offset_ranges: Mapping[int, Sequence[OffsetInterval]] = frozendict(),
 ) -> RecordPage:
     """Return a page of the records that contain `text`. The page ends at `limit` matches, or after _SEARCH_S seconds.
 

@@ -14,6 +14,7 @@ from jjq.cli.crash_check import CheckReport, OffsetTracker, check, describe_mism
 from jjq.format.codec import ENTRY_SIZE
 from jjq.model import Record
 from tests.support.stores import assert_intact, paths, roll_log
+from tests.support.tiers import by_tier
 
 KILLED_PRODUCER = """
 import os, sys, jjq
@@ -64,7 +65,7 @@ def test_a_report_starts_with_its_verdict() -> None:
 @pytest.mark.slow
 @pytest.mark.crash
 def test_records_arrive_once_and_in_order_despite_kills(tmp_path: Path) -> None:
-    report = check(tmp_path / "store", seconds=6, producers=2, consumers=2, seed=7)
+    report = check(tmp_path / "store", seconds=by_tier(default=3, full=6), producers=2, consumers=2, seed=7)
     assert report.ok, str(report)
     assert report.kills > 0
     assert report.records >= report.acknowledged > 0

@@ -14,6 +14,7 @@ import jjq
 from jjq.cli import main
 from tests.support.brokers import serving
 from tests.support.delta import assert_equal, copied, opened
+from tests.support.tiers import by_tier
 
 pytestmark = pytest.mark.embedded
 EXPORT = ("export", "t", "lake", "--format", "delta")
@@ -140,7 +141,7 @@ def test_killed_and_competing_followers_write_each_row_once(cli, request, in_buc
     chance, pushed, command = random.Random(1), 0, ("export", "t", lake, "--format", "delta")
     with jjq.open(cli.store) as store:
         topic = store.create_topic("t", schema={"id": int})
-        for _ in range(6):
+        for _ in range(by_tier(default=2, full=6)):
             with following(cli, *command) as first, following(cli, *command) as second:
                 for follower in (first, second):
                     assert follower.stdout.readline(), follower.stderr.read()

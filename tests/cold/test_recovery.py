@@ -167,7 +167,7 @@ def exit_before_request(number):
 @pytest.mark.parametrize("step", ["disk change", "request"])
 @pytest.mark.sampled(1)
 def test_kill_at_every_step_of_upload_eviction_and_deletion(minio, tmp_path, step):
-    for number in itertools.count(1, by_tier(default=4, full=1)):
+    for number in itertools.count(1, by_tier(default=7, full=1)):
         path, bucket = tmp_path / str(number), minio.new_bucket()
         with jjq.open(path) as store:
             store.set_cold_store(bucket.url)

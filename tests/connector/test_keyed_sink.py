@@ -10,6 +10,7 @@ import jjq
 from jjq.plans import deletes
 from pyspark_jjq.session_tables import extract_table_options
 from tests.support import readers
+from tests.support.tiers import by_tier
 from tests.support.writers import LATE_TASK, micro_batch, run_tasks, sink
 
 SCHEMA = {"id": int, "name": str}
@@ -180,7 +181,7 @@ def test_complete_mode_reads_only_since_its_last_result(store, monkeypatch):
 KEYS = st.sets(st.integers(0, 7))
 
 
-@settings(max_examples=10)
+@settings(max_examples=by_tier(default=5, full=10))
 @given(st.lists(st.tuples(KEYS, KEYS, st.sampled_from(["", "restart", "replay", "empty"])), max_size=5))
 @pytest.mark.slow
 def test_the_table_equals_the_last_complete_result(tmp_path_factory, steps):

@@ -304,6 +304,7 @@ def test_token_resumes_only_a_writer_whose_sources_it_may_read(store, start, req
         remote.backend.last_run("job")
 
 
+@pytest.mark.always_on("shared")
 def test_description_and_dead_letter_option_cost_no_round_trip(store, start, backend, monkeypatch):
     if backend != "shared":
         pytest.skip("a directory has no round trips")

@@ -76,6 +76,7 @@ def test_subscriber_yields_history_then_new_records_and_commits_up_to_the_curren
     assert asyncio.run(run()) == [b"a", b"b", b"c", b"d"]
 
 
+@pytest.mark.always_on("broker")
 def test_waiting_subscriber_is_woken_by_a_push_from_another_handle(
     store: jjq.Store, topic: jjq.Topic, reopen: Reopen
 ) -> None:
@@ -109,6 +110,7 @@ def test_many_subscribers_share_a_loop(store: jjq.Store, topic: jjq.Topic) -> No
     assert [[record.value for record in each] for each in got] == [[b"a", b"b", b"c", b"d"]] * 20
 
 
+@pytest.mark.always_on("broker")
 def test_records_read_by_a_cancelled_wait_are_not_lost(store: jjq.Store, topic: jjq.Topic) -> None:
     subscriber = store.create_subscriber("letters", "s")
     looked = threading.Event()
@@ -128,6 +130,7 @@ def test_records_read_by_a_cancelled_wait_are_not_lost(store: jjq.Store, topic: 
     assert looked.is_set()
 
 
+@pytest.mark.always_on("broker")
 def test_seek_during_a_cancelled_wait_sets_the_next_position(store: jjq.Store, topic: jjq.Topic) -> None:
     subscriber = store.create_subscriber("letters", "s")
 
@@ -284,6 +287,7 @@ def test_a_channel_iterates_in_a_thread_and_in_a_loop(store: jjq.Store, topic: j
     assert channel.counts().acked == 4
 
 
+@pytest.mark.always_on("broker")
 def test_delivery_received_by_a_cancelled_wait_comes_next(store: jjq.Store, topic: jjq.Topic) -> None:
     channel = store.channel("letters", "work", create=True, max_in_flight=1)
 
@@ -307,6 +311,7 @@ def requests_of(handle: Any) -> int:
     return next(handle._session.connection._numbers) if remote else 0
 
 
+@pytest.mark.always_on("broker")
 def test_wait_after_a_cancelled_wait_reuses_its_request(
     store: jjq.Store, reopen: Reopen, monkeypatch: pytest.MonkeyPatch
 ) -> None:

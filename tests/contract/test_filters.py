@@ -109,6 +109,7 @@ def test_lost_records_are_reported_even_if_none_could_match(files):
     assert ids(files, "id > 2", start=0, on_data_loss="skip") == [3]
 
 
+@pytest.mark.always_on("broker")
 def test_a_broker_sends_only_matches_and_resumes_after_a_lost_connection(files, backend, monkeypatch):
     received, next_batch = [], table_stream.next_batch
 

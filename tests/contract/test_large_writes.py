@@ -50,6 +50,7 @@ def stage(store, table):
 
 @pytest.mark.sampled(3, fast=1)
 @pytest.mark.parametrize("seed", range(9))
+@pytest.mark.always_on("broker")
 def test_generated_overwrites_and_restores_agree_with_a_dict(store, seed):
     draw = random.Random(seed)
     topic = store.create_topic("t", schema=SCHEMA, key="id", partitions=[3, 1, 8][seed % 3], sync="none")

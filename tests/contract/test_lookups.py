@@ -74,6 +74,7 @@ def test_a_result_too_large_for_one_reply_is_complete(table, monkeypatch):
     assert table.get_many(range(200))["n"].to_pylist() == list(range(100))
 
 
+@pytest.mark.always_on("broker")
 def test_keys_too_many_for_one_request_are_all_found(table, monkeypatch):
     monkeypatch.setattr("jjq.client.key_reads.KEYS_BYTES", 300)
     assert table.get_many(range(200))["n"].to_pylist() == list(range(100))

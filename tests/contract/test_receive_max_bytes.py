@@ -75,6 +75,7 @@ def test_redelivered_and_new_records_share_the_limit(store):
 
 
 @pytest.mark.slow
+@pytest.mark.always_on("broker")
 def test_default_limit(store, backend):
     topic = store.create_topic("t", sync="none")
     for _ in range(17):

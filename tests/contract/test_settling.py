@@ -117,6 +117,7 @@ def test_cancelled_receives_use_no_attempts(store, closes):
 
 
 @pytest.mark.parametrize("method", ["reject", "requeue"])
+@pytest.mark.always_on("broker")
 def test_long_reason_is_shortened_and_escaped_in_the_log(store, topic, method, backend, caplog):
     caplog.set_level("INFO", "jjq")
     channel, reason = store.channel("letters", "work", create=True, max_attempts=1), "\n\x1b" + "e" * 5000

@@ -49,6 +49,7 @@ def vacuum_until(store, monkeypatch):
 
 
 @pytest.mark.parametrize("key", ["id", None])
+@pytest.mark.always_on("shared")
 def test_deleted_row_is_unreadable_and_in_no_file(store, backend, directory, key):
     topic = create(store, key=key, partitions=2)
     push(topic, ann=1, bob=2, cy=3)

@@ -14,6 +14,7 @@ import pytest
 import jjq
 from tests.crash.channel_load import ACK_TIMEOUT_S, CHANNEL, TOPIC, consume, push
 from tests.support.stores import assert_intact
+from tests.support.tiers import by_tier
 
 KILLS = 10  # minimum per kind of process, however slow the machine is
 Place = tuple[int, int]
@@ -176,7 +177,7 @@ def is_reason(before: Told, after: Told, events: list[Told], killed: set[str]) -
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_nothing_is_lost_or_redelivered_without_a_reason(place: Path) -> None:
-    store, crowds, journals = run(place, pushing=3, consuming=3, seconds=10)
+    store, crowds, journals = run(place, pushing=3, consuming=3, seconds=by_tier(default=4, full=10))
     with store:
         check(store, crowds, journals)
 

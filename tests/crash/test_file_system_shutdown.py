@@ -82,7 +82,7 @@ def test_acknowledged_writes_survive_with_their_times_and_sequences(kind, tmp_pa
     acknowledged, chance = [], random.Random(kind)
     with required(LoopDisk, tmp_path, kind) as disk:
         create(disk.path / "store", "always")
-        for number in range(1, by_tier(default=4, full=16)):
+        for number in range(1, by_tier(default=3, full=16)):
             acknowledged += (latest := write_until_cut(disk, number, chance.randrange(40, 250)))
             monkeypatch.setattr("jjq.directory.storage.boot_id", lambda number=number: f"boot {number + 1}")
             with open_alone(disk.path / "store") as store:

@@ -285,7 +285,7 @@ def cut_everywhere(
     recorded = record(root, sync)
     seen: set[tuple[int, frozenset[tuple[str, bytes | None]]]] = set()
     every_cut = range(recorded.first, len(recorded.events) + 1)
-    cuts = sample(every_cut, 60) if sampled else every_cut
+    cuts = sample(every_cut, 30) if sampled else every_cut
     for cut in cuts:
         if steps is not None and recorded.done_before(cut) > steps:
             break

@@ -492,13 +492,13 @@ def test_a_store_of_a_later_version_is_left_alone(made: Path, place: Path) -> No
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.sampled(1)
-@pytest.mark.parametrize("first_number", [1, 2, 3])
+@pytest.mark.parametrize("first_number", range(1, 8))
 def test_rebuild_survives_a_kill_at_any_step(made: Path, place: Path, first_number: int) -> None:
     damaged = copy_store(made, place / "damaged")
     with jjq.open(damaged) as store:
         before, known = tables(store), facts(store)
     damage_catalog(damaged)
-    for number in itertools.count(first_number, 3):
+    for number in itertools.count(first_number, 7):
         path = copy_store(damaged, place / "killed")
         died = dies(lambda path=path: repair(path), number, 0.5 * (number % 2))  # type: ignore[misc]
         if not died:

@@ -22,6 +22,7 @@ from tests.support.redaction import (
     without,
 )
 from tests.support.stores import assert_intact
+from tests.support.tiers import by_tier
 
 
 def rebuilt(path):
@@ -76,7 +77,7 @@ def test_no_file_of_a_replaced_topic_or_dead_letter_keeps_the_values(tmp_path, c
 
 @pytest.mark.slow
 @pytest.mark.sampled(1)
-@pytest.mark.parametrize("first_change", range(1, 13))
+@pytest.mark.parametrize("first_change", range(1, 25))
 def test_a_killed_redaction_of_copies_can_be_finished(tmp_path, first_change):
     def redact():
         with jjq.open(path, maintenance=False) as store:
@@ -85,7 +86,7 @@ def test_a_killed_redaction_of_copies_can_be_finished(tmp_path, first_change):
     with jjq.open(tmp_path / "original", maintenance=False) as store:
         visits(store)
         add_copies(store)
-    for change in itertools.count(first_change, 12):
+    for change in itertools.count(first_change, 24):
         path = copy_store(tmp_path / "original", tmp_path / str(change))
         if not dies(redact, change):
             break
@@ -132,7 +133,7 @@ def test_a_killed_redaction_is_atomic_for_each_segment_and_can_be_finished(tmp_p
     with jjq.open(tmp_path / "original", maintenance=False) as store:
         visits(store).push_file(email(117).encode(), {"user": 117})
         expected, left = without(records(store), {117, 118}), set()
-    for change in itertools.count(1):
+    for change in itertools.count(1, by_tier(default=4, full=1)):
         path = copy_store(tmp_path / "original", tmp_path / str(change))
         if not dies(redact, change):
             break

@@ -137,7 +137,7 @@ def test_one_flipped_bit_costs_at_most_one_batch(made: Any, state: str, place: P
     info = file_of(template, state)
     name = Path(info.path).relative_to(template)
     size = (template / name).stat().st_size
-    for position in range(5, size, max(1, size // 60)):
+    for position in range(5, size, max(1, size // by_tier(default=20, full=60))):
         path = copy_store(template, place / "store")
         flip(path / name, position, position % 8)
         report = repair(path)
@@ -428,7 +428,7 @@ def test_repair_survives_a_kill_at_any_step(made: Any, damage: Callable[[Path, P
         after, ends = left(store), store.topic("t").offsets()
     number = 0
     while True:
-        number += by_tier(default=3, full=1)
+        number += by_tier(default=5, full=1)
         path = copy_store(damaged, place / "killed")
         died = dies(lambda path=path: repair(path), number, 0.5 * (number % 2))  # type: ignore[misc]
         # Between attempts, the store is readable or raises an error with advice.

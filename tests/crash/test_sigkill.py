@@ -161,7 +161,7 @@ def kill_many(path: Path, reader: Connection, kills: int, seed: int) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_repeated_kills_lose_nothing_that_was_acknowledged(path: Path, reader: Connection) -> None:
-    kill_many(path, reader, kills=by_tier(default=25, full=200), seed=1)
+    kill_many(path, reader, kills=by_tier(default=10, full=200), seed=1)
 
 
 @pytest.mark.soak

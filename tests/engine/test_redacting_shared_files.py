@@ -213,7 +213,7 @@ def test_a_restore_from_the_bucket_has_the_copy_in_every_topic(store, kind, grac
 
 @pytest.mark.slow
 @pytest.mark.sampled(1)
-@pytest.mark.parametrize("first_change", [1, 2, 3])
+@pytest.mark.parametrize("first_change", range(1, 8))
 def test_a_killed_and_repeated_redaction_leaves_one_copy(tmp_path, first_change):
     def redact():
         with jjq.open(path, maintenance=False) as store:
@@ -221,7 +221,7 @@ def test_a_killed_and_repeated_redaction_leaves_one_copy(tmp_path, first_change)
 
     with jjq.open(tmp_path / "original", maintenance=False) as store:
         versions = load(store, deleted_users=[350, 351])
-    for change in itertools.count(first_change, 3):
+    for change in itertools.count(first_change, 7):
         path = copy_store(tmp_path / "original", tmp_path / str(change))
         if not dies(redact, change):
             break

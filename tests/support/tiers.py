@@ -80,6 +80,8 @@ def backend_case(metafunc: pytest.Metafunc, backend: str, share: float, quick_sh
 
     CI runs it for `share` of the tests, and `--fast` for `quick_share`. The name of a test decides whether it is one.
     """
+    if any(backend in marker.args for marker in metafunc.definition.iter_markers("always_on")):
+        share = 1
     position = zlib.crc32(f"{backend} {metafunc.function.__name__}".encode()) / 2**32
     if position < quick_share:
         return backend

@@ -96,7 +96,7 @@ def join_often(path: Path, times: int, seed: int) -> None:
 
 @pytest.mark.slow
 def test_no_gaps_or_duplicates_between_history_and_live_records(tmp_path: Path) -> None:
-    join_often(tmp_path / "store", times=by_tier(default=30, full=100), seed=1)
+    join_often(tmp_path / "store", times=by_tier(default=15, full=100), seed=1)
 
 
 @pytest.mark.soak

@@ -313,6 +313,8 @@ def test_arrow_reader_is_consumed_once_when_the_handle_has_a_stale_schema(store:
     assert stale.read(columns=["x"]).read_all()["x"].to_pylist() == [3, 4] * 2
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("compacted", [False, True], ids=["as it is", "compacted"])
 def test_a_staged_file_cannot_be_committed_twice(store: jjq.Store, compacted: bool) -> None:
     topic = store.create_topic("t")

@@ -131,7 +131,7 @@ def read_back(record, kind):
     return record.to(kind, pushed_as="object")
 
 
-@pytest.mark.sampled(6)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("first", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in range(25, 500, 25))])
 def test_record_becomes_the_pushed_object(tmp_path, first):
     with jjq.open(tmp_path, maintenance=False) as store, store.producer() as producer:

@@ -191,6 +191,7 @@ def test_errors_detectable_at_push_raise_immediately(store: jjq.Store) -> None:
             store.producer(**bad)
 
 
+@pytest.mark.slow
 def test_a_full_window_makes_the_pusher_wait(store: jjq.Store, monkeypatch: pytest.MonkeyPatch) -> None:
     topic = store.create_topic("t")
     topic.push(b"first")
@@ -275,6 +276,7 @@ def test_pushes_during_a_write_join_the_next_batch_up_to_a_limit(
     assert len(synced) == 4
 
 
+@pytest.mark.slow
 def test_transient_failure_is_retried_in_order_without_duplicates(
     store: jjq.Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:

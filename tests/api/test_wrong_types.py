@@ -173,6 +173,8 @@ def test_time_lookups_refuse_seconds_and_milliseconds(store: jjq.Store, time: in
         store.topic("t").offset_for_timestamp(time)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("path", ["~", "~/store", "~somebody/store"])
 def test_tilde_path_is_not_created_in_the_working_directory(
     path: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]

@@ -24,7 +24,7 @@ def test_advice_names_the_packages_of_the_extra(extra):
     assert set(map(Requirement, advised_arguments(extra))) == set(map(Requirement, EXTRAS[extra]))
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_pip_accepts_the_advice_in_another_directory(tmp_path):
     command = [sys.executable, "-m", "pip", "install", "--dry-run", "--no-index", *advised_arguments("server", "delta")]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)

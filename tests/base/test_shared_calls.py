@@ -198,6 +198,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 def test_busy_daemon_threads_do_not_prevent_the_exit():
     result = subprocess.run([sys.executable, "-c", EXITING], capture_output=True, text=True, timeout=WAIT_S)
     assert (result.returncode, result.stdout, result.stderr) == (0, "None\n", "")
@@ -229,6 +230,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 def test_cancelled_write_is_sent_at_exit_although_its_sender_is_a_daemon():
     result = subprocess.run([sys.executable, "-c", CANCELLED_AT_EXIT], capture_output=True, text=True, timeout=WAIT_S)
     assert (result.returncode, result.stdout, result.stderr) == (0, "daemon\ncancelled\n", "")

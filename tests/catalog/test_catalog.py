@@ -98,6 +98,7 @@ def test_partitions_are_locked_in_a_fixed_order(tmp_path: Path, monkeypatch: pyt
         assert orders == [sorted((topic.id, partition) for topic in topics for partition in (0, 1))] * 3
 
 
+@pytest.mark.slow
 def test_batch_committed_concurrently_is_stored_once(tmp_path: Path) -> None:
     path, together = tmp_path / "store", threading.Barrier(4, timeout=60)
     with jjq.open(path, maintenance=False) as store:

@@ -48,6 +48,7 @@ def test_a_child_forked_while_threads_are_inside_the_catalog_can_use_it(tmp_path
                 thread.join()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("left", [False, True], ids=["", "with a transaction that interrupts have left open"])
 def test_child_pushes_survive_the_parent_closing_the_store(tmp_path: Path, left: bool) -> None:
     """SQLite in the child assumes that it holds the parent's locks, so the parent's close would delete the WAL."""
@@ -96,6 +97,7 @@ with store.context.logs[store.topic("t").id, 0].exclusive_lock():
 """
 
 
+@pytest.mark.slow
 def test_child_does_not_keep_the_locks_of_a_killed_parent(tmp_path: Path) -> None:
     """A flock lasts while any descriptor of the open file remains, so the child must close inherited descriptors."""
     with jjq.open(tmp_path / "store", maintenance=False) as store:

@@ -49,6 +49,7 @@ def store(request, tmp_path):
         yield store
 
 
+@pytest.mark.sampled(2, fast=1)
 @pytest.mark.parametrize(
     ("method", "arguments", "owners"),
     [
@@ -99,6 +100,7 @@ def test_repair_keeps_the_declared_kinds_of_remaining_owners(tmp_path):
         assert present(store, deleted) == set()
 
 
+@pytest.mark.slow
 def test_repair_links_dead_letters_to_their_source_after_both_were_corrected(tmp_path):
     def link():
         return Meta.DEAD_LETTER_ROUTE.key(store.topic("t").id, store.topic("dead").id)

@@ -194,6 +194,7 @@ def test_values_without_a_json_equivalent() -> None:
     }  # fmt: skip
 
 
+@pytest.mark.slow
 @given(st.recursive(st.none() | st.booleans() | st.floats() | st.binary() | st.text() | st.integers(), st.lists))
 @example([b"text", b"\xff", [math.nan, -math.inf, -0.0], 2**63 + 1, True, None])
 def test_any_value_can_be_recovered_from_its_json(value: Any) -> None:

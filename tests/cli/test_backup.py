@@ -10,6 +10,7 @@ from jjq.recovery import backup
 from tests.support.cold import values
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_back_up_verify_and_restore(cli, tmp_path):
     copy = tmp_path / "backups" / "monday"

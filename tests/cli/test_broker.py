@@ -38,6 +38,7 @@ def test_a_command_without_a_timeout_reads_through_a_broker(cli: Cli) -> None:
     assert cli.text("pop", "s", "--timeout", "none") == "first\n"
 
 
+@pytest.mark.exhaustive
 def test_options_override_the_environment_and_conflicts_fail(cli: Cli) -> None:
     cli.run("topic", "create", "in-broker")
     other = cli.directory / "other"
@@ -90,6 +91,7 @@ def test_segment_listing_hides_the_store_path(cli: Cli) -> None:
     assert (cli.store / found["path"]).exists()
 
 
+@pytest.mark.exhaustive
 def test_unreachable_broker_is_named_in_the_error(cli: Cli) -> None:
     with socket.socket() as held:  # reserves a port without listening on it
         held.bind(("127.0.0.1", 0))

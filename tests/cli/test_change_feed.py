@@ -24,6 +24,7 @@ def correction(cli):
     return version
 
 
+@pytest.mark.slow
 def test_feed_crosses_a_correction_from_a_version_or_time(cli, correction):
     number = correction.version
     all_changes = [(1, "delete"), (-1, "insert"), (3, "insert")]
@@ -34,6 +35,7 @@ def test_feed_crosses_a_correction_from_a_version_or_time(cli, correction):
     assert changes(cli) == [(2, "insert"), (-1, "insert"), (3, "insert")]
 
 
+@pytest.mark.slow
 def test_lost_correction_fails_unless_it_is_skipped(cli, correction):
     with cli.open() as store:
         store.erase_replaced("t")

@@ -71,6 +71,7 @@ def test_receive_prints_and_acknowledges(orders: Cli) -> None:
     assert "in flight" in orders.text("channel", "show", "orders", "work")
 
 
+@pytest.mark.exhaustive
 def test_receive_waits_for_a_record_and_exits_on_interrupt(orders: Cli) -> None:
     orders.run("channel", "create", "orders", "work", "--start", "latest")
     waiting = orders.start("channel", "receive", "orders", "work", "--timeout", "none")
@@ -120,6 +121,7 @@ def test_deleting(orders: Cli) -> None:
     assert "no channel 'work'" in orders.error("channel", "receive", "orders", "work")
 
 
+@pytest.mark.exhaustive
 def test_receive_warns_about_a_paused_channel(orders: Cli) -> None:
     orders.text("channel", "create", "orders", "work")
     orders.text("channel", "pause", "orders", "work")

@@ -50,6 +50,8 @@ def test_output_is_escaped(store, tmp_path, monkeypatch, command) -> None:
     assert [each for each in (CONTROLS[:4], *CONTROLS[4:]) if each in shown] == []
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "command", [["sql", "FROM t"], ["tail", "t", "--start=earliest", "-o", "table"], ["topic", "describe", "t"]]
 )

@@ -13,6 +13,8 @@ def stored(cli):
         return sorted(topic.read(latest_by_key=bool(topic.key)).read_all()["name"].to_pylist())
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("key", [(), ("--key", "id")])
 def test_each_correction_needs_confirmation(cli, key):
     def confirmed(*arguments):
@@ -35,6 +37,7 @@ def test_each_correction_needs_confirmation(cli, key):
     assert stored(cli) == ["Ann", "Cy"]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("appended", "code", "expected"), [(2, 1, [0, 2]), (9, 0, [9, 1])])
 def test_an_overwrite_from_a_pipe_conflicts_only_with_a_matching_append(cli, tmp_path, appended, code, expected):
@@ -49,6 +52,7 @@ def test_an_overwrite_from_a_pipe_conflicts_only_with_a_matching_append(cli, tmp
         assert (process.returncode, topic.read().read_all()["id"].to_pylist()) == (code, expected)
 
 
+@pytest.mark.slow
 def test_an_overwrite_without_a_schema_takes_keys_from_json(cli):
     cli.run("topic", "create", "t")
     cli.run("topic", "overwrite", "t", "-", "--format", "json", "--key", "id", "--yes", stdin='{"id":7}\n')
@@ -56,6 +60,7 @@ def test_an_overwrite_without_a_schema_takes_keys_from_json(cli):
         assert store.topic("t").get("7") == b'{"id":7}'
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("key", [(), ("--key", "id")])
 def test_an_overwrite_from_json_warns_of_a_column_without_values(cli, key):
     overwrite = "topic", "overwrite", "t", "-", "--format", "json", "--yes"
@@ -65,6 +70,7 @@ def test_an_overwrite_from_json_warns_of_a_column_without_values(cli, key):
     assert stored(cli) == [None]
 
 
+@pytest.mark.slow
 def test_an_overwrite_is_refused_if_one_of_its_files_lacks_a_column(cli):
     cli.run("topic", "create", "t", "--column", "id:int64", "--column", "name:string")
     (cli.directory / "a.csv").write_text("id,name\n1,Ann\n")

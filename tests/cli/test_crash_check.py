@@ -92,7 +92,7 @@ def test_lost_records_fail_the_check(tmp_path: Path, monkeypatch: pytest.MonkeyP
     assert "partition 0: the log differs from the pushed records" in report.problems
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_worker_failure_ends_the_check(tmp_path: Path) -> None:
     began = threading.Event()
 
@@ -139,6 +139,7 @@ def _is_alive(pid: int) -> bool:
     return stat.rpartition(")")[2].split()[0] != "Z"
 
 
+@pytest.mark.slow
 def test_write_of_a_producer_that_the_check_has_killed_is_discarded_without_a_warning(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -16,6 +16,8 @@ def stored(cli):
         return store.topic("t").read().read_all().to_pydict()
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "columns",
     [
@@ -44,6 +46,7 @@ def test_binary_values_are_refused_from_csv_and_survive_json(cli):
     assert stored(cli) == columns
 
 
+@pytest.mark.slow
 def test_cells_that_no_export_has_changed_need_no_flag(cli):
     create(cli, {"id": [1], "code": ["a"]})
     (cli.directory / "t.csv").write_text("id,code\n1,'+47\n2,\n")

@@ -52,6 +52,7 @@ def test_follower_stops_if_the_exception_for_sigterm_is_lost(tmp_path, monkeypat
     assert (code, run_count) == (0, 1)
 
 
+@pytest.mark.slow
 def test_export_loads_back_without_its_deleted_rows(cli):
     with cli.open() as store:
         store.create_topic("t", schema={"id": int, "city": str}).push_many([{"id": n, "city": "Oslo"} for n in (1, 2)])
@@ -73,6 +74,7 @@ def test_export_without_a_schema_loads_back(cli):
         assert new == old
 
 
+@pytest.mark.slow
 def test_keyed_topic_keeps_the_newest_row_or_says_that_the_order_is_lost(cli):
     for balance in range(3):
         write_deltalake(cli.directory / "lake", pa.table({"id": [1], "balance": [balance]}), mode="append")
@@ -116,7 +118,7 @@ def test_push_refuses_an_unknown_table_feature(cli):
     assert "variantType" in cli.error("push", "t", "lake", "--create")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_follower_outlasts_a_broker_restart_and_stops_on_sigterm(cli):
     with cli.open() as store, serving(cli.store) as broker:
         topic = store.create_topic("t", schema={"id": int})

@@ -15,6 +15,8 @@ from tests.support.pushed import ROWS, SCHEMA
 pytestmark = pytest.mark.sampled(4, fast=1)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", ["out.parquet", "out.jsonl.zst", "out.csv.gz", "out.tsv"])
 def test_round_trip(cli: Cli, name: str) -> None:
     with cli.open() as store:
@@ -28,6 +30,7 @@ def test_round_trip(cli: Cli, name: str) -> None:
     assert found.select(kept).to_pylist() == expected.select(kept).to_pylist()
 
 
+@pytest.mark.slow
 def test_range_and_metadata(cli: Cli) -> None:
     with cli.open() as store:
         store.create_topic("t").push_many([b"a", b"\xff", b"c"])
@@ -66,6 +69,7 @@ def test_only_a_complete_export_replaces_a_file(store, tmp_path, monkeypatch) ->
     assert path.read_text() == '{"value":"a"}\n'
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 @pytest.mark.parametrize("kind", ["string", "binary"])
 def test_single_text_column_keeps_its_nulls_in_a_raw_export(cli: Cli, kind: str) -> None:
@@ -94,6 +98,8 @@ def records(cli: Cli, topic: str, *metadata: str) -> list:
     return [(row["_key"], row["value"], *(row[name] for name in metadata)) for row in table.to_pylist()]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", ["out.parquet", "out.jsonl", "out.csv.gz", "out.tsv"])
 def test_topic_without_a_schema_loads_back(cli: Cli, name: str) -> None:
     with cli.open() as store:
@@ -110,6 +116,7 @@ def test_topic_without_a_schema_loads_back(cli: Cli, name: str) -> None:
     assert records(cli, "new") == records(cli, "t")
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 @pytest.mark.parametrize("file_format", ["json", "csv", "parquet"])
 def test_loaded_keys_are_in_their_partitions(cli: Cli, file_format: str) -> None:
@@ -122,6 +129,7 @@ def test_loaded_keys_are_in_their_partitions(cli: Cli, file_format: str) -> None
     assert records(cli, "copy", "_partition") == records(cli, "t", "_partition")
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_export_that_cannot_be_recognised_or_restored_is_reported(cli: Cli) -> None:
     with cli.open() as store:
@@ -145,6 +153,7 @@ def test_export_that_cannot_be_recognised_or_restored_is_reported(cli: Cli) -> N
     assert records(cli, "copy") == [*before, (b"a", b"=1")]
 
 
+@pytest.mark.slow
 def test_where_selects_rows(cli: Cli) -> None:
     with cli.open() as store:
         store.create_topic("t", schema={"n": int}).push_many([{"n": n} for n in range(4)])

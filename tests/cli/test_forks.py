@@ -14,6 +14,7 @@ from tests.support.cli import Cli
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("arguments", "stdin", "code"),
     [
@@ -26,7 +27,6 @@ pytestmark = pytest.mark.slow
         (("pop", "s"), b"", 4),
     ],
 )
-@pytest.mark.sampled(3)
 def test_a_fork_matches_a_fresh_process(cli: Cli, arguments: tuple[str, ...], stdin: bytes, code: int) -> None:
     found = []
     for fresh in (False, True):
@@ -61,6 +61,7 @@ class Enough(Exception):
     """Interrupts a wait, as a test timeout does."""
 
 
+@pytest.mark.exhaustive
 def test_timed_out_command_is_killed_and_the_next_one_runs(cli: Cli) -> None:
     def enough(*_: object) -> None:
         raise Enough

@@ -27,6 +27,7 @@ sys.meta_path.insert(0, Pressed())
 """
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.embedded
 @pytest.mark.parametrize("module", ["jjq", "pyarrow", "jjq.store", "jjq.cli.diagnostics"])
 def test_interrupt_during_import_shows_no_traceback(cli: Cli, tmp_path: Path, module: str) -> None:

@@ -13,6 +13,7 @@ pytestmark = pytest.mark.sampled(2, fast=1)
 KAFKA = '{"clicks":{"0":7,"1":0}}'
 
 
+@pytest.mark.slow
 def test_query_is_listed_shown_and_retired_by_its_name(cli):
     with cli.open() as store:
         orders = store.create_topic("orders")
@@ -58,6 +59,7 @@ def test_stats_divide_the_space_and_give_a_shared_store_no_disk(store):
     assert "disk" not in text
 
 
+@pytest.mark.slow
 def test_job_list_shows_every_kind_of_reader_with_problems_first(cli):
     with cli.open() as store:
         add_readers(store, store.create_topic("orders"))
@@ -72,6 +74,7 @@ def test_job_list_shows_every_kind_of_reader_with_problems_first(cli):
     assert "subscriber" not in text
 
 
+@pytest.mark.slow
 def test_status_lists_a_channel_until_its_dead_letters_are_revived(cli):
     with cli.open() as store:
         store.create_topic("orders").push_many(["a", "b", "c", "d"])

@@ -72,6 +72,7 @@ def nest(shape, child_type, generate):
     return pa.struct({'"\x7f': child_type, "b": child_type}), lambda rng: (generate(rng), generate(rng))
 
 
+@pytest.mark.sampled(fast=5)
 @pytest.mark.parametrize("seed", range(9))
 def test_columns_and_rows_give_the_same_bytes(seed):
     rng = random.Random(seed)

@@ -12,6 +12,7 @@ def table(cli, *options):
     return sorted(cli.lines("export", "users", "--latest-by-key", *options), key=repr)
 
 
+@pytest.mark.slow
 def test_load_delete_and_export(cli):
     assert cli.json(*CREATE, "--key", "id")["config"]["key"] == ["id"]
     (cli.directory / "rows.csv").write_text("id,name\n1,a\n2,b\n3,c\n4,d\n1,e\n")
@@ -26,6 +27,7 @@ def test_load_delete_and_export(cli):
     assert deleted == {"2": None, "3": ""}  # an empty CSV field of a text column is an empty string
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_an_exported_history_loads_with_its_deletes(cli):
     with cli.open() as store:
@@ -51,6 +53,7 @@ def test_export_must_choose_rows_or_changes(cli):
         assert [row["_deleted"] for row in cli.lines("export", "users", *choice)] == [False, False, True]
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_a_file_without_a_header_never_fills_deleted_with_an_added_column(cli):
     with cli.open() as store:
@@ -61,6 +64,7 @@ def test_a_file_without_a_header_never_fills_deleted_with_an_added_column(cli):
     assert table(cli) == [{"id": 1, "active": True}]
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_without_a_schema_each_line_is_a_key_to_delete(cli):
     with cli.open() as store:
@@ -70,6 +74,7 @@ def test_without_a_schema_each_line_is_a_key_to_delete(cli):
     assert table(cli, "--metadata", "key") == [{"value": "2", "_key": "b"}]
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_rows_without_a_key_and_deletes_without_a_declared_key_are_refused(cli):
     (cli.directory / "rows.csv").write_text("id,name\n1,a\n,b\n")
@@ -81,6 +86,7 @@ def test_rows_without_a_key_and_deletes_without_a_declared_key_are_refused(cli):
         assert keyed.offsets()[0].end == plain.offsets()[0].end == 0
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_lines_fill_a_single_text_column_and_name_text_keys_to_delete(cli):
     with cli.open() as store:
@@ -95,6 +101,7 @@ def test_lines_fill_a_single_text_column_and_name_text_keys_to_delete(cli):
     assert table(cli) == [{"name": "a", "age": None}]
 
 
+@pytest.mark.slow
 def test_get_with_sequence_by_and_history(cli):
     config = cli.json(*CREATE, "--key", "name", "--sequence-by", "id", "--history", "30d")["config"]
     assert (config["sequence_by"], config["history_us"]) == ("id", 30 * 86_400_000_000)
@@ -117,6 +124,7 @@ def test_get_takes_a_binary_key_as_it_is_printed(cli):
     assert [each["value"]["id"] for each in found] == keys
 
 
+@pytest.mark.slow
 def test_history_needs_no_key(cli):
     config = cli.json(*CREATE, "--history", "30d")["config"]
     assert (config["replaced_history_us"], config["history_us"]) == (30 * 86_400_000_000, None)

@@ -19,6 +19,7 @@ from tests.support.shared import wait_until
 pytestmark = pytest.mark.embedded
 
 
+@pytest.mark.slow
 def test_replaced_files_stay_for_the_given_grace_period(cli):
     with jjq.open(cli.store, maintenance=False) as store:
         needs_sealing(store, "t")
@@ -34,6 +35,7 @@ def test_invalid_options_are_refused(cli, options):
     cli.error("maintain", *options.split(), code=2)
 
 
+@pytest.mark.slow
 def test_service_refuses_a_port_in_use(cli):
     with socket.create_server(("127.0.0.1", 0)) as used:
         assert "--metrics-port" in cli.error("maintain", "-f", "--metrics-port", used.getsockname()[1], code=2)
@@ -57,6 +59,7 @@ def test_service_maintains_and_serves_metrics_until_it_is_stopped(cli):
         assert (service.communicate()[1], service.returncode) == (b"", 0)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
 def test_service_fails_if_its_thread_dies(tmp_path, monkeypatch):
     monkeypatch.setattr(scheduler, "INTERVAL_S", 0.01)

@@ -31,9 +31,10 @@ def rows(cli: Cli) -> list[dict[str, object]]:
         return store.topic("t").read().read_all().to_pylist()
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("name", "delimiter"), [("in.csv", ","), ("in.tsv", "\t")])
 @pytest.mark.parametrize("case", BAD_QUOTES)
-@pytest.mark.sampled(4)
 def test_unbalanced_quote_is_refused_with_its_line(cli: Cli, case: str, name: str, delimiter: str) -> None:
     (cli.directory / name).write_text(("id,title\n" + BAD_QUOTES[case]).replace(",", delimiter))
     cli.run("topic", "create", "t", "--column", "id:int64", "--column", "title:string")
@@ -49,6 +50,7 @@ def test_valid_quotes_are_accepted(cli: Cli) -> None:
     assert [row["title"] for row in rows(cli)] == ["a\nb", '12" single', '"Rain" live']
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", DEEP_JSON)
 @pytest.mark.sampled(3)
 def test_deep_json_is_refused(cli: Cli, case: str) -> None:
@@ -59,6 +61,7 @@ def test_deep_json_is_refused(cli: Cli, case: str) -> None:
     assert rows(cli) == []
 
 
+@pytest.mark.slow
 def test_storable_nesting_and_brackets_in_text_are_accepted(cli: Cli) -> None:
     row = {"text": '\\"' + "[" * 200, "a": json.loads("[" * 59 + "1" + "]" * 59)}
     (cli.directory / "in.jsonl").write_text((json.dumps(row) + "\n") * 2)

@@ -52,6 +52,7 @@ def test_each_line_of_the_input_is_a_message(cli: Cli) -> None:
     assert listening.communicate()[0] == b"news  one\nnews  \\xff\\x1b[2J\nnews  three\n"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.usefixtures("store")
 @pytest.mark.on_disk
 def test_subscribe_times_out_and_cleans_up_after_an_interrupt(cli: Cli) -> None:
@@ -74,8 +75,8 @@ def test_invalid_usage_is_rejected(cli: Cli) -> None:
     cli.error("subscribe", "news", "--timeout", "soon", code=2)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.embedded
-@pytest.mark.slow
 def test_check_succeeds_and_cleans_up(cli: Cli) -> None:
     found = cli.json("check", "--seconds", "2", "--producers", "1", "--consumers", "1", fresh=True)
     assert (found["ok"], found["problems"], found["producers"], found["consumers"]) == (True, [], 1, 1)
@@ -100,8 +101,8 @@ def test_check_and_bench_run_in_an_existing_store(cli: Cli) -> None:
     assert not list(cli.store.glob("jjq-bench*"))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.embedded
-@pytest.mark.slow
 def test_bench_prints_a_table(cli: Cli) -> None:
     text = cli.text("bench", "--seconds", "0.05", fresh=True)
     for part in ("publish, each synced", "write + fdatasync of the same bytes", "resume, to Arrow", "/s", "RATIO"):

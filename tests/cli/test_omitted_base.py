@@ -10,6 +10,7 @@ from tests.support.brokers import create_token_secret, serving
 from tests.support.tables import pass_history
 
 
+@pytest.mark.slow
 def test_tail_notes_a_base_if_it_reaches_the_start_of_the_log(cli):
     with cli.open() as store:
         (topic := store.create_topic("t", schema={"id": int}, key="id", history="1 day")).push({"id": 1})
@@ -22,6 +23,7 @@ def test_tail_notes_a_base_if_it_reaches_the_start_of_the_log(cli):
     assert cli.run("tail", "t", "-n", "1").stderr == ""
 
 
+@pytest.mark.slow
 def test_topic_commands_count_the_rows_of_a_base(cli):
     with cli.open() as store:
         topic = store.create_topic("t", schema={"id": int}, key="id", history="1 day", partitions=2)

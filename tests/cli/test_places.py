@@ -7,6 +7,7 @@ from tests.support.cli import Cli
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("file", ["orders.csv", "-"])
 def test_a_file_may_follow_an_option(cli: Cli, file: str) -> None:
     rows = b"customer,n\na,1\n"
@@ -30,6 +31,7 @@ def test_a_leading_dash_may_start_a_relative_time(cli: Cli) -> None:
     assert "unknown unit 'q' in '-5q'" in cli.error("subscriber", "seek", "s", "-5q", code=2)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("value", ["-5m", "-5", "-5 m", "-1.5x"])
 def test_value_starting_with_a_dash_and_a_digit_is_published_unchanged(cli: Cli, value: str) -> None:
     cli.run("topic", "create", "t")

@@ -20,12 +20,14 @@ from tests.support.pushed import records, values
 pytestmark = pytest.mark.sampled(12, fast=1)
 
 
+@pytest.mark.slow
 def test_a_missing_topic_suggests_the_create_command(cli: Cli) -> None:
     cli.run("topic", "create", "logs")
     assert "did you mean 'logs'? `jjq topic create lgos`" in cli.error("push", "lgos", code=1)
     assert "logs; `jjq topic create other`" in cli.error("push", "other", code=1)
 
 
+@pytest.mark.slow
 def test_file_before_the_topic_suggests_the_right_order(cli: Cli) -> None:
     cli.run("topic", "create", "logs")
     (cli.directory / "in.csv").write_text("value\na\n")
@@ -35,6 +37,7 @@ def test_file_before_the_topic_suggests_the_right_order(cli: Cli) -> None:
     assert f"; ./{said} logs ./in.csv" in cli.error("push", "./in.csv", "logs", code=2)
 
 
+@pytest.mark.slow
 def test_rate_is_reported_only_for_large_pushes(cli: Cli) -> None:
     cli.run("topic", "create", "t")
     assert re.fullmatch(r"1 record pushed to t in [\d.]+ s \(2 B\)\n", cli.text("push", "t", stdin=b"a\n"))
@@ -42,6 +45,7 @@ def test_rate_is_reported_only_for_large_pushes(cli: Cli) -> None:
     assert re.fullmatch(r"1,000 records pushed to t in [\d.]+ s \([\d,]+/s, 2.0 KiB\)\n", said)
 
 
+@pytest.mark.slow
 def test_dropped_records_are_counted(cli: Cli) -> None:
     with cli.open() as store, store.pubsub(ignore_subscribe_messages=True) as subscription:
         store.create_topic("t#ephemeral", max_records=2, when_full="drop_newest")
@@ -56,6 +60,7 @@ def test_dropped_records_are_counted(cli: Cli) -> None:
 # --- lines -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_lines_round_trip_byte_for_byte(cli: Cli) -> None:
     cli.run("topic", "create", "t")
     data = b"plain\n\n  spaces \r\ntab\t\xff\xfe\x00not text\n" + b"x" * 100_000 + b"\nno end"
@@ -86,6 +91,7 @@ def test_standard_input_is_pushed_as_it_arrives(cli: Cli) -> None:
         assert subscriber.pop().value == b"half a line"
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_an_interrupted_push_reports_its_count(cli: Cli, number: int) -> None:
@@ -102,6 +108,7 @@ def test_an_interrupted_push_reports_its_count(cli: Cli, number: int) -> None:
     assert err in (b"jjq: stopped; 2 records written\n", b"jjq: stopped; 1 record written, perhaps 1 more\n")
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 @pytest.mark.on_disk
@@ -131,6 +138,7 @@ def test_push_works_outside_the_main_thread(cli: Cli, capsys: pytest.CaptureFixt
     assert ended == [0], capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_empty_input_is_accepted_quietly(cli: Cli) -> None:
     cli.run("topic", "create", "t")
     for format_ in ("lines", "json"):
@@ -138,6 +146,7 @@ def test_empty_input_is_accepted_quietly(cli: Cli) -> None:
     assert cli.json("push", "t", "-", "--atomic")["records"] == 0
 
 
+@pytest.mark.slow
 def test_multi_block_file_keeps_its_order_and_rotates_among_partitions(cli: Cli) -> None:
     cli.run("topic", "create", "t", "--partitions", "2", "--sync", "none")
     (cli.directory / "in").write_bytes(b"".join(b"%d\n" % i for i in range(100_000)))
@@ -151,6 +160,7 @@ def test_multi_block_file_keeps_its_order_and_rotates_among_partitions(cli: Cli)
             assert len(found) == result["partitions"][str(partition)]["records"] > 40_000
 
 
+@pytest.mark.slow
 def test_commands_that_push_one_record_each_fill_all_partitions(cli: Cli) -> None:
     cli.run("topic", "create", "t", "--partitions", "3", "--sync", "none")
     for each in range(100):
@@ -163,6 +173,7 @@ def test_commands_that_push_one_record_each_fill_all_partitions(cli: Cli) -> Non
     raise AssertionError("a hundred records in fewer than three partitions")
 
 
+@pytest.mark.slow
 def test_timestamp_column_sets_record_times(cli: Cli) -> None:
     cli.run("topic", "create", "t", "--column", "at:timestamp", "--timestamps", "producer")
     line = '{"at": "2013-01-01T12:00:00Z"}\n'
@@ -178,13 +189,14 @@ GIVEN = ("--header", "source=web", "-H", "source=a=b", "--header", "empty=")
 HEADERS = [["source", "web"], ["source", "a=b"], ["empty", ""]]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("atomic", [(), ("--atomic",)], ids=["as it comes", "atomic"])
 @pytest.mark.parametrize(
     ("format_", "data"),
     [("lines", "a\nb\n"), ("json", '{"k": 1}\n{"k": 2}\n'), ("json", ""), ("csv", "value,key\na,k\nb,\n")],
     ids=["lines", "json", "nothing", "csv"],
 )
-@pytest.mark.sampled(4)
 def test_headers_apply_to_every_record(cli: Cli, format_: str, data: str, atomic: tuple[str, ...]) -> None:
     cli.run("topic", "create", "t", "--partitions", "2")
     pushed = cli.json("push", "t", "--format", format_, *GIVEN, *atomic, stdin=data)["records"]
@@ -193,6 +205,7 @@ def test_headers_apply_to_every_record(cli: Cli, format_: str, data: str, atomic
     assert pushed == (2 if data else 0)
 
 
+@pytest.mark.slow
 def test_typed_rows_take_headers(cli: Cli) -> None:
     cli.run("topic", "create", "t", "--column", "i:int32")
     push = ("push", "t", "--format", "json", *GIVEN)
@@ -201,6 +214,7 @@ def test_typed_rows_take_headers(cli: Cli) -> None:
     assert [each["headers"] for each in cli.lines("tail", "t")] == [HEADERS] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("atomic", [(), ("--atomic",)], ids=["as it comes", "atomic"])
 def test_headers_in_a_file_are_not_replaced(cli: Cli, atomic: tuple[str, ...]) -> None:
     cli.run("topic", "create", "t")
@@ -214,6 +228,7 @@ def test_headers_in_a_file_are_not_replaced(cli: Cli, atomic: tuple[str, ...]) -
 # --- all or nothing, and once ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_bad_line_leaves_a_reported_partial_write_unless_atomic(cli: Cli) -> None:
     cli.run("topic", "create", "t", "--column", "i:int32")
     lines = "".join(f'{{"i": {i}}}\n' for i in range(10_000)) + '{"i": "many"}\n'
@@ -227,6 +242,7 @@ def test_a_bad_line_leaves_a_reported_partial_write_unless_atomic(cli: Cli) -> N
     assert f"{pushed:,} records" in said
 
 
+@pytest.mark.slow
 def test_writer_batch_is_pushed_once(cli: Cli) -> None:
     cli.run("topic", "create", "t", "--partitions", "2")
     batch = ("push", "t", "--writer", "loader", "--batch", "3")

@@ -32,6 +32,8 @@ def stored_rows(cli: Cli) -> list[dict[str, object]]:
         return store.topic("t").read().read_all().to_pylist()
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("suffix", LINES)
 def test_late_byte_in_the_last_file_stores_nothing(cli: Cli, suffix: str) -> None:
     files = write_files(cli, suffix)
@@ -71,6 +73,7 @@ def test_each_remedy_in_the_error_keeps_the_utf8_text(cli: Cli, remedy: str) -> 
     assert [row["value"] for row in stored_rows(cli)] == ["Müller", "José", "Zoë"]
 
 
+@pytest.mark.slow
 def test_only_the_binary_columns_of_a_csv_file_take_any_bytes(cli: Cli) -> None:
     cli.run("topic", "create", "t", "--column", "data:binary", "--column", "name:string")
     content = b"data,name\n" + b"\xff,a plain row\n" * 10_000
@@ -88,6 +91,7 @@ def test_lines_for_a_topic_without_a_schema_are_any_bytes(cli: Cli) -> None:
     assert values(cli, "t") == [b"a\0b\0", b"caf\xe9"]
 
 
+@pytest.mark.slow
 def test_pipe_stops_at_the_byte_and_reports_what_was_written(cli: Cli) -> None:
     cli.run("topic", "create", "t", "--column", "value:string")
     with cli.start("push", "t", "--json") as process:

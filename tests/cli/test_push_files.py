@@ -11,6 +11,7 @@ from tests.support.pushed import records, values
 pytestmark = pytest.mark.sampled(fast=1)
 
 
+@pytest.mark.slow
 def test_create_infers_from_all_files_and_reuses_an_existing_topic(cli: Cli) -> None:
     (cli.directory / "a.csv").write_text("code;n\n01;1\n")
     (cli.directory / "b.json.gz").write_bytes(gzip.compress(b'[{"n": 2, "late": true}]'))
@@ -29,6 +30,7 @@ def test_create_from_a_pipe(cli: Cli) -> None:
     assert values(cli, "plain") == [b"hello"]
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_no_topic_is_created_for_bad_input(cli: Cli) -> None:
     assert "--date-format" in cli.error("push", "t", "--create", stdin="n,day\n1,01/02/2020\n")
@@ -36,6 +38,7 @@ def test_no_topic_is_created_for_bad_input(cli: Cli) -> None:
     assert cli.json("topic", "list") == []
 
 
+@pytest.mark.slow
 def test_failed_load_reports_what_each_file_contributed(cli: Cli) -> None:
     cli.run("topic", "create", "t", "--column", "n:int64")
     files = {"a.csv": "n\n1\n2\n", "b.csv": "n\n" + "3\n" * 20 + "x\n", "c.csv": "n\n4\n"}
@@ -53,6 +56,7 @@ def test_failed_load_reports_what_each_file_contributed(cli: Cli) -> None:
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_create_with_a_key_says_that_it_declares_none(cli: Cli) -> None:
     advice = cli.run("push", "t", "--create", "--key", "n", stdin='{"n": 1}', said=True).stderr

@@ -15,6 +15,7 @@ from tests.support.pushed import COLUMNS, NOON, ROWS, records
 pytestmark = pytest.mark.sampled(12, fast=1)
 
 
+@pytest.mark.slow
 def test_json_documents_are_stored_unchanged_without_a_schema(cli: Cli) -> None:
     cli.run("topic", "create", "t", "--partitions", "4")
     lines = ['{"user": "ann",  "n": 1.50}', "", '{"user": 7}', '{"user": null, "é": "\\u00e9"}', '  {"user": "ann"}']
@@ -29,6 +30,7 @@ def test_json_documents_are_stored_unchanged_without_a_schema(cli: Cli) -> None:
             assert row["_partition"] == partition_of(row["_key"], 4)
 
 
+@pytest.mark.slow
 def test_json_objects_round_trip_for_every_column_type(cli: Cli) -> None:
     cli.run("topic", "create", "t", *COLUMNS)
     cli.run("topic", "create", "copy", *COLUMNS)
@@ -50,6 +52,7 @@ def test_piped_arrays_and_indented_objects_load_as_rows(cli: Cli, text: str, num
     assert records(cli, "t") == [{"n": n} for n in numbers]
 
 
+@pytest.mark.slow
 def test_json_fast_path_without_maps_gives_the_same_rows(cli: Cli) -> None:
     columns = [part for column in COLUMNS[1::2] if "map" not in column for part in ("--column", column)]
     cli.run("topic", "create", "t", *columns)

@@ -29,6 +29,7 @@ def advised_flags(message):
     return shlex.split(re.search(r"--map ('.*?'|[\w.]+)", message)[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [WORDS, [f"u{n}" for n in range(1000, 1012)]], ids=["many words", "a few IDs"])
 def test_following_the_advice_loads_a_file_with_other_keys(store, push, keys):
     first_rows = [{"game": {"High scores": {key: 1}}} for key in keys]

@@ -24,6 +24,7 @@ def make_flat(cli: Cli, topic: str) -> None:
     cli.run("topic", "create", topic, *columns)
 
 
+@pytest.mark.slow
 def test_csv_columns_are_matched_by_name(cli: Cli) -> None:
     make_flat(cli, "t")
     table = flat_table().set_column(FLAT.index("took"), "took", flat_table().column("took").cast(pa.int64()))
@@ -32,6 +33,7 @@ def test_csv_columns_are_matched_by_name(cli: Cli) -> None:
     assert records(cli, "t") == flat_table().to_pylist()
 
 
+@pytest.mark.slow
 def test_empty_text_field_is_not_null_by_default(cli: Cli) -> None:
     cli.run("topic", "create", "t", "--column", "s:string", "--column", "i:int32")
     cli.run("push", "t", "--format", "csv", "--keep-empty-rows", stdin="s,i\nNA,NA\n,\n")
@@ -41,6 +43,7 @@ def test_empty_text_field_is_not_null_by_default(cli: Cli) -> None:
     ]  # fmt: skip
 
 
+@pytest.mark.slow
 def test_null_marker_also_makes_empty_fields_null_but_not_empty_strings(cli: Cli) -> None:
     """The example of `jjq push --help`, on a file with empty fields."""
     cli.run("topic", "create", "t", "--column", "s:string", "--column", "i:int32", "--column", "day:date")
@@ -51,6 +54,7 @@ def test_null_marker_also_makes_empty_fields_null_but_not_empty_strings(cli: Cli
     ]  # fmt: skip
 
 
+@pytest.mark.slow
 def test_csv_with_other_delimiters_and_without_a_header(cli: Cli) -> None:
     cli.run("topic", "create", "t", "--column", "s:string", "--column", "i:int32")
     (cli.directory / "in.tsv").write_text("i\ts\n1\ta\n")
@@ -59,6 +63,7 @@ def test_csv_with_other_delimiters_and_without_a_header(cli: Cli) -> None:
     assert records(cli, "t") == [{"s": "a", "i": 1}, {"s": "b;c", "i": 2}]
 
 
+@pytest.mark.slow
 def test_csv_of_values_and_keys_fills_a_topic_without_a_schema(cli: Cli) -> None:
     cli.run("topic", "create", "t")
     cli.run("push", "t", "--format", "csv", stdin="value,key\n1,a\ntwo,b\n")
@@ -89,6 +94,7 @@ def test_parquet_is_loaded_and_keys_choose_the_partition(cli: Cli, way: str) -> 
         assert key is None or partition == partition_of(key, 3)
 
 
+@pytest.mark.slow
 def test_a_large_parquet_file_is_read_in_pieces(cli: Cli) -> None:
     cli.run("topic", "create", "t", "--column", "i:int64", "--sync", "none")
     parquet.write_table(pa.table({"i": range(300_000)}), cli.directory / "in.parquet")
@@ -96,6 +102,7 @@ def test_a_large_parquet_file_is_read_in_pieces(cli: Cli) -> None:
     assert [row["i"] for row in records(cli, "t")] == list(range(300_000))
 
 
+@pytest.mark.slow
 def test_csv_error_ends_the_command_while_input_is_still_arriving(cli: Cli) -> None:
     with cli.open() as store:
         store.create_topic("cols", schema=pa.schema([("i", pa.int32()), ("day", pa.date32())]))

@@ -61,6 +61,7 @@ def test_tail_prints_the_last_records_or_a_range(flights: Cli, arguments: list[s
     assert numbers(flights, *arguments) == list(expected)
 
 
+@pytest.mark.sampled(2, fast=1)
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
@@ -166,6 +167,7 @@ def test_follow_includes_added_partitions(flights: Cli) -> None:
     assert (process.returncode, out, err) == (130, b"", b"")
 
 
+@pytest.mark.exhaustive
 def test_follow_of_one_partition_ignores_added_partitions(flights: Cli) -> None:
     with flights.start("tail", "t", "--partition", "1", "-n", "1", "-f", "--json") as process, flights.open() as store:
         assert json.loads(process.stdout.readline())["partition"] == 1
@@ -177,6 +179,7 @@ def test_follow_of_one_partition_ignores_added_partitions(flights: Cli) -> None:
         process.communicate()
 
 
+@pytest.mark.exhaustive
 def test_follow_with_a_start_stops_after_the_count(flights: Cli) -> None:
     with flights.start("tail", "t", "--start", "9", "-n", "3", "-f", "--json") as process:
         assert [json.loads(process.stdout.readline())["value"]["n"] for _ in range(2)] == [18, 19]
@@ -188,6 +191,7 @@ def test_follow_with_a_start_stops_after_the_count(flights: Cli) -> None:
     assert (process.returncode, err) == (0, b"")
 
 
+@pytest.mark.exhaustive
 def test_follow_of_one_partition(flights: Cli) -> None:
     with flights.start("tail", "t", "--partition", "1", "--start", "9", "-n", "2", "-f") as process:
         assert json.loads(process.stdout.readline())["n"] == 19
@@ -239,6 +243,7 @@ def test_expired_records_are_an_error_with_advice(cli: Cli) -> None:
     assert cli.text("pop", "s") == "4\n"
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("arguments", "code", "says"),
     [
@@ -264,7 +269,6 @@ def test_expired_records_are_an_error_with_advice(cli: Cli) -> None:
         ([], 2, "TOPIC"),
     ],
 )
-@pytest.mark.sampled(6)
 def test_tail_errors(flights: Cli, arguments: list[str], code: int, says: str) -> None:
     assert says in flights.error("tail", *arguments, code=code)
 
@@ -290,6 +294,7 @@ def test_tail_skips_and_reports_damage(cli: Cli) -> None:
     assert b"skipped offsets 3 to 3 of partition 0 of topic 't'" in done.stderr
 
 
+@pytest.mark.exhaustive
 @pytest.mark.embedded  # repair needs the directory
 def test_tail_prints_the_records_before_a_gap(cli: Cli) -> None:
     make_damaged(cli)
@@ -302,6 +307,7 @@ def test_tail_prints_the_records_before_a_gap(cli: Cli) -> None:
     assert cli.text("tail", "t", "--start", "4") == "value 4\nvalue 5\n"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.on_disk
 def test_tail_continues_past_a_missing_active_file(cli: Cli) -> None:
     cli.run("topic", "create", "t", "--partitions", "2")
@@ -338,6 +344,7 @@ def test_pop_consumes_and_peek_does_not(flights: Cli) -> None:
     assert flights.run("pop", "s", "--timeout", "0.01", code=4).stdout == ""
 
 
+@pytest.mark.exhaustive
 def test_pop_waits_for_a_record(flights: Cli) -> None:
     flights.run("subscriber", "seek", "s", "latest")
     with flights.start("pop", "s", "-n", "2", "--timeout", "none") as process:
@@ -348,6 +355,7 @@ def test_pop_waits_for_a_record(flights: Cli) -> None:
         assert process.wait() == 0
 
 
+@pytest.mark.exhaustive
 def test_concurrent_pops_share_the_records(cli: Cli) -> None:
     with cli.open() as store:
         store.create_topic("t", sync="none").push_many([b"%d" % i for i in range(300)])
@@ -358,6 +366,7 @@ def test_concurrent_pops_share_the_records(cli: Cli) -> None:
     assert {process.returncode for process in processes} <= {0, 4}
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("arguments", "code", "says"),
     [
@@ -381,7 +390,6 @@ def test_concurrent_pops_share_the_records(cli: Cli) -> None:
         (["subscriber", "delete", "ss", "--yes"], 1, "did you mean 's'"),
     ],
 )
-@pytest.mark.sampled(6)
 def test_subscriber_errors(flights: Cli, arguments: list[str], code: int, says: str) -> None:
     assert says in flights.error(*arguments, code=code)
     assert [each["records"] for each in flights.json("subscriber", "list")] == [20]

@@ -8,6 +8,7 @@ from tests.support.cli import Cli
 pytestmark = pytest.mark.sampled(1)
 
 
+@pytest.mark.slow
 def test_result_is_printed_or_exported(cli: Cli) -> None:
     cli.run("topic", "create", "t", "--column", "id:int64", "--column", "name:string", "--key", "id")
     with cli.open() as store:
@@ -22,6 +23,7 @@ def test_result_is_printed_or_exported(cli: Cli) -> None:
     assert (len(long.stdout.splitlines()), "--format" in long.stderr) == (1001, True)
 
 
+@pytest.mark.slow
 def test_types_that_the_formats_lack_are_written_as_text(cli: Cli) -> None:
     cli.run("topic", "create", "t")
     texts = {

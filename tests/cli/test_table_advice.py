@@ -16,6 +16,7 @@ def test_retention_on_a_keyed_topic_is_refused_with_flags_that_work(cli):
     assert (config.retention_us, config.history_us) == (None, 7 * 86_400_000_000)
 
 
+@pytest.mark.slow
 def test_get_without_keys_names_commands_that_add_a_key_or_print_the_records(cli):
     with cli.open() as store:
         store.create_topic("users", schema={"id": int}).push({"id": 1})

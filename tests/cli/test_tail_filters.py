@@ -2,6 +2,8 @@
 
 import json
 
+import pytest
+
 import jjq
 from jjq.cli import main
 
@@ -18,6 +20,7 @@ def test_filtered_tail_equals_the_matches_of_a_plain_one(cli):
     assert "missing" in cli.error("tail", "t", "-f", "-n", "0", "--where", "missing = 1", code=2)
 
 
+@pytest.mark.slow
 def test_followed_records_are_filtered(cli):
     with cli.open() as store:
         topic = store.create_topic("t")

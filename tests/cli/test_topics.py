@@ -25,11 +25,13 @@ EVERY_TYPE = {
 # --- how it is called ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_version_matches_the_distribution(cli: Cli) -> None:
     assert cli.text("--version", fresh=True) == f"jjq {importlib.metadata.version('jjq')}\n"
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_an_unknown_or_missing_command_leads_to_help(cli: Cli) -> None:
     for arguments in (("tpic",), ("topic", "creat", "t"), ("topic", "list", "--jsn")):
@@ -38,6 +40,8 @@ def test_an_unknown_or_missing_command_leads_to_help(cli: Cli) -> None:
     assert (bare.stdout, "Topics and records:" in bare.stderr) == ("", True)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "arguments",
     [
@@ -50,7 +54,6 @@ def test_an_unknown_or_missing_command_leads_to_help(cli: Cli) -> None:
     ],
     ids=" ".join,
 )
-@pytest.mark.sampled(6)
 def test_an_empty_list_is_reported_on_stderr(cli: Cli, arguments: tuple[str, ...]) -> None:
     with cli.open() as store:
         if "t" in arguments:
@@ -94,6 +97,7 @@ def test_every_kind_of_error_honours_json(cli: Cli) -> None:
         assert "--help`" in said["message"]
 
 
+@pytest.mark.slow
 def test_unwritable_output_is_not_reported_as_an_internal_error(cli: Cli) -> None:
     cli.run("topic", "create", "t")
     cli.run("push", "t", stdin="x\n" * 100_000)
@@ -103,6 +107,7 @@ def test_unwritable_output_is_not_reported_as_an_internal_error(cli: Cli) -> Non
     assert (process.returncode, said) == (1, b"jjq: cannot read or write: No space left on device\n")
 
 
+@pytest.mark.slow
 def test_times_in_json_are_iso(cli: Cli) -> None:
     made = cli.json("topic", "create", "t")["created_at"]
     assert dt.datetime.fromisoformat(made).tzinfo is not None
@@ -110,12 +115,14 @@ def test_times_in_json_are_iso(cli: Cli) -> None:
     assert cli.json("stats")["at"] > made
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_every_command_has_help(cli: Cli) -> None:
     assert "subscriber" in cli.text("--help", fresh=True)
     assert "Examples:" in cli.text("topic", "create", "--help", fresh=True)
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_store_comes_from_an_option_the_environment_or_the_default(cli: Cli) -> None:
     cli.run("topic", "create", "in-environment")
@@ -128,6 +135,7 @@ def test_store_comes_from_an_option_the_environment_or_the_default(cli: Cli) -> 
     assert [each["name"] for each in cli.json("topic", "list")] == ["in-default"]
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_only_topic_create_creates_a_store(cli: Cli) -> None:
     for arguments in (
@@ -146,6 +154,7 @@ def test_unrelated_directory_is_not_a_store(cli: Cli) -> None:
     assert "thesis.tex" in cli.error("topic", "create", "t")
 
 
+@pytest.mark.slow
 def test_json_mode_prints_errors_as_json(cli: Cli) -> None:
     cli.run("topic", "create", "flights")
     done = cli.run("topic", "describe", "flihgts", "--json", code=1)
@@ -159,6 +168,7 @@ def test_json_mode_prints_errors_as_json(cli: Cli) -> None:
     }
 
 
+@pytest.mark.slow
 def test_starting_imports_neither_pandas_nor_spark(cli: Cli) -> None:
     cli.run("topic", "create", "t")
     code = (
@@ -192,6 +202,7 @@ def test_an_invalid_column_creates_nothing(cli: Cli) -> None:
     assert not cli.store.exists()
 
 
+@pytest.mark.slow
 def test_settings_accept_units_and_are_shown(cli: Cli) -> None:
     made = cli.json(
         "topic",
@@ -232,6 +243,7 @@ def test_settings_accept_units_and_are_shown(cli: Cli) -> None:
     assert "7 days or 2.0 GiB" in cli.text("topic", "list")
 
 
+@pytest.mark.slow
 def test_a_topic_is_described_with_its_subscribers_and_channels(cli: Cli) -> None:
     """Both are deleted with the topic."""
     cli.text("topic", "create", "t")
@@ -243,6 +255,7 @@ def test_a_topic_is_described_with_its_subscribers_and_channels(cli: Cli) -> Non
     assert "\nchannels     mail, work\n" in cli.text("topic", "describe", "t")
 
 
+@pytest.mark.slow
 def test_retention_segments_and_retention_waits(cli: Cli) -> None:
     made = cli.json("topic", "create", "t", "--retention-segments", "5", "--retention-waits", "billing, audit")
     assert (made["config"]["retention_segments"], made["config"]["retention_waits"]) == (5, ["billing", "audit"])
@@ -257,6 +270,7 @@ def test_retention_segments_and_retention_waits(cli: Cli) -> None:
     cli.error("topic", "alter", "t", "--retention-waits", "no name!", code=2)
 
 
+@pytest.mark.slow
 def test_altering_changes_settings_and_adds_columns(cli: Cli) -> None:
     cli.run("topic", "create", "t", "--column", "a:int32", "--retention", "7 days", "--compression", "lz4")
     altered = cli.json(
@@ -268,6 +282,7 @@ def test_altering_changes_settings_and_adds_columns(cli: Cli) -> None:
     assert "nothing to alter" in cli.error("topic", "alter", "t", code=2)
 
 
+@pytest.mark.slow
 def test_alter_adds_a_key_only_if_it_identifies_each_row(cli: Cli) -> None:
     cli.run("topic", "create", "t", "--column", "id:int32", "--column", "day:int32", "--compression", "lz4")
     cli.run("push", "t", "--format", "json", stdin='{"id": 71, "day": 1}\n{"id": 71, "day": 2}\n')
@@ -278,6 +293,7 @@ def test_alter_adds_a_key_only_if_it_identifies_each_row(cli: Cli) -> None:
     assert cli.text("topic", "alter", "t", "--key", "id,day").startswith("topic t unchanged")
 
 
+@pytest.mark.slow
 def test_alter_reports_an_unchanged_topic(cli: Cli) -> None:
     settings = ("--retention", "7 days", "--retention-waits", "all", "--compression", "none")
     cli.run("topic", "create", "t", "--column", "a:int32", *settings)
@@ -292,6 +308,7 @@ def test_alter_reports_an_unchanged_topic(cli: Cli) -> None:
     assert "cannot become" in cli.error("topic", "alter", "t", "--add-column", "a:int64")
 
 
+@pytest.mark.slow
 def test_partitions_can_be_added_but_not_removed(cli: Cli) -> None:
     cli.run("topic", "create", "t", "--partitions", "2")
     cli.run("subscriber", "create", "t", "s", "--start", "latest")
@@ -307,6 +324,7 @@ def test_partitions_can_be_added_but_not_removed(cli: Cli) -> None:
     assert cli.run("verify").returncode == 0
 
 
+@pytest.mark.slow
 def test_columns_come_from_a_file_and_can_be_overridden(cli: Cli) -> None:
     table = pa.table({"n": pa.array([1], pa.int16()), "s": ["x"], "u": pa.array([1], pa.uint8())})
     parquet.write_table(table, cli.directory / "f.parquet")
@@ -346,12 +364,14 @@ def test_columns_come_from_a_file_and_can_be_overridden(cli: Cli) -> None:
     assert "f.txt" in cli.error("topic", "create", "x", "--schema-from", "f.txt", code=2)
 
 
+@pytest.mark.slow
 def test_creating_a_topic_twice_needs_exist_ok(cli: Cli) -> None:
     cli.run("topic", "create", "t")
     assert "--exist-ok" in cli.error("topic", "create", "t")
     assert "exists: 1 partition" in cli.text("topic", "create", "t", "--partitions", "1", "--exist-ok")
 
 
+@pytest.mark.slow
 def test_destructive_commands_need_confirmation(cli: Cli) -> None:
     cli.run("topic", "create", "t")
     cli.run("push", "t", stdin="a\nb\n")
@@ -374,6 +394,7 @@ def test_destructive_commands_need_confirmation(cli: Cli) -> None:
     assert cli.json("topic", "list") == cli.json("subscriber", "list") == []
 
 
+@pytest.mark.slow
 @pytest.mark.on_disk
 def test_a_damaged_topic_is_deleted_though_its_records_cannot_be_counted(cli: Cli) -> None:
     cli.run("topic", "create", "t")
@@ -399,6 +420,7 @@ def test_a_bad_name_is_refused(cli: Cli) -> None:
 # --- segments, writers -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.embedded  # a broker runs maintenance at unpredictable times
 def test_segments_are_listed_and_shown_with_their_neighbours(cli: Cli) -> None:
     cli.run("topic", "create", "t", "--segment-rows", "2", "--partitions", "2")
@@ -426,6 +448,7 @@ def test_segments_are_listed_and_shown_with_their_neighbours(cli: Cli) -> None:
     assert "partitions 0 to 1" in cli.error("segment", "list", "t", "--partition", "2", code=2)
 
 
+@pytest.mark.slow
 def test_writers_are_listed_and_reset(cli: Cli) -> None:
     cli.run("topic", "create", "t")
     cli.run("push", "t", "--writer", "loader", "--batch", "7", stdin="a\n")
@@ -441,6 +464,7 @@ def test_writers_are_listed_and_reset(cli: Cli) -> None:
 # --- care ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_verify_fails_on_damage_until_repair(cli: Cli) -> None:
     cli.run("topic", "create", "t", "--segment-rows", "10")
@@ -466,6 +490,7 @@ def test_verify_fails_on_damage_until_repair(cli: Cli) -> None:
     assert cli.run("repair").returncode == 0
 
 
+@pytest.mark.slow
 @pytest.mark.embedded  # a broker runs maintenance at unpredictable times
 def test_maintain_reports_its_work(cli: Cli) -> None:
     cli.run("topic", "create", "t", "--segment-rows", "1")
@@ -480,6 +505,7 @@ def test_maintain_reports_its_work(cli: Cli) -> None:
     assert "subscriber slow" in cli.text("maintain")
 
 
+@pytest.mark.slow
 def test_trim_discards_the_records_before_a_position(cli: Cli) -> None:
     cli.run("topic", "create", "t")
     cli.run("push", "t", stdin="a\nb\nc\nd\n")

@@ -51,6 +51,7 @@ def test_top_prints_once_with_rates_without_a_terminal(filled: Cli) -> None:
         filled.error("top", "--interval", wrong, code=2)
 
 
+@pytest.mark.exhaustive
 def test_top_keeps_printing_until_interrupted(filled: Cli) -> None:
     top = filled.start("top", "--json", "--interval", "0.05")
     assert top.stdout is not None
@@ -136,6 +137,7 @@ class Terminal:
         os.close(self._fd)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("key", "code"), [(b"q", 0), (b"\x03", 130)])
 def test_top_redraws_in_place_and_restores_the_terminal(filled: Cli, key: bytes, code: int) -> None:
     with Terminal(filled, "top", "--interval", "0.05", columns=50, lines=13) as terminal:

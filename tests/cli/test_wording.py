@@ -83,6 +83,7 @@ def test_misplaced_store_or_broker_argument_is_recognised(flights: Cli, line: st
     assert said.replace("STORE", str(flights.store)) in message
 
 
+@pytest.mark.slow
 def test_topic_may_have_the_same_name_as_the_store(cli: Cli) -> None:
     cli.run("topic", "create", "store")
     cli.run("push", "store", stdin="value\n")
@@ -90,6 +91,7 @@ def test_topic_may_have_the_same_name_as_the_store(cli: Cli) -> None:
     assert "--store" not in cli.error("push", "store", "--partition", "9", stdin="a\n", code=2)
 
 
+@pytest.mark.slow
 def test_a_missing_subscriber_suggests_the_create_command(cli: Cli) -> None:
     cli.run("topic", "create", "plain")
     assert "`jjq subscriber create TOPIC billing`" in cli.error("pop", "billing")

@@ -69,6 +69,7 @@ def values(topic: jjq.Topic, partition: int | None = None) -> list[int]:
     return [int(each) for each in topic.read(partitions=partitions).read_all().column("value").to_pylist()]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("schema", [False, True], ids=["plain", "headers"])
 def test_acknowledged_records_appear_once_and_in_order_despite_disconnects(
     store: jjq.Store, network: Proxy, schema: bool
@@ -100,6 +101,7 @@ def test_connection_cut_inside_a_message_causes_no_duplicates(store: jjq.Store, 
     assert values(topic) == list(range(300))
 
 
+@pytest.mark.exhaustive
 def test_concurrent_pushes_lose_nothing_despite_disconnects(store: jjq.Store, network: Proxy) -> None:
     topic = store.create_topic("t", sync="none")
     pushed = Until(40, network.cut, 10)
@@ -139,6 +141,7 @@ def test_read_resumes_after_the_last_received_row(store: jjq.Store, network: Pro
     assert network.connections > 2
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("how", ["poll", "iteration", "pop"])
 def test_a_subscriber_misses_nothing_and_gets_nothing_twice(store: jjq.Store, network: Proxy, how: str) -> None:
     topic = store.create_topic("t", partitions=2, sync="none")
@@ -303,6 +306,7 @@ def test_dead_client_releases_its_resources(store: jjq.Store, network: Proxy, mo
     dying.close()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("after", [5, 600_000, 2_900_000])
 def test_object_is_pushed_and_read_intact_despite_disconnects(
     store: jjq.Store, network: Proxy, directory: Path, after: int
@@ -380,6 +384,7 @@ def test_a_table_read_and_a_lookup_resume_after_a_disconnect(store: jjq.Store, n
         assert (len(expected), network.connections > connections) == (5142, True)
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize(
     "change",
     [

@@ -24,6 +24,7 @@ def broker(location, port):
         server.stop()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", ["directory", "shared"])
 def test_resent_pushes_are_stored_once_and_consumers_reconnect(tmp_path, request, monkeypatch, kind):
     location = request.getfixturevalue("shared").url if kind == "shared" else tmp_path / "store"

@@ -85,6 +85,7 @@ def expire_sessions(server):
         sessions._sessions.pop(name).close()
 
 
+@pytest.mark.slow
 def test_a_failed_poll_skips_nothing(remote, fail):
     subscriber = remote.create_subscriber("t", "s")
     for start in (0, 3):
@@ -115,6 +116,7 @@ def test_an_interrupt_while_decoding_skips_nothing(remote, monkeypatch):
     assert offsets(subscriber.poll(2)) == offsets(each.record for each in channel.receive(2)) == [0, 1]
 
 
+@pytest.mark.slow
 def test_after_a_failed_seek_polling_continues_at_the_cursor(remote, fail):
     subscriber = remote.create_subscriber("t", "s")
     assert next(iter(subscriber)).offset == 0  # buffers the rest
@@ -123,6 +125,7 @@ def test_after_a_failed_seek_polling_continues_at_the_cursor(remote, fail):
     assert offsets(subscriber.poll(1)) == [cursor]
 
 
+@pytest.mark.slow
 def test_a_failed_receive_uses_no_attempt(remote, fail):
     channel = remote.channel("t", "c", create=True, max_attempts=1)
     fail("receive", lambda: channel.receive(3))
@@ -132,6 +135,7 @@ def test_a_failed_receive_uses_no_attempt(remote, fail):
     assert channel.counts().in_flight == 0
 
 
+@pytest.mark.slow
 def test_a_failed_get_message_loses_none(local, remote, fail):
     subscription = remote.pubsub(ignore_subscribe_messages=True)
     subscription.subscribe("t")

@@ -125,6 +125,7 @@ store.close()
 """
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_greenlets_run_while_others_wait_for_the_broker(start, name):  # noqa: F811
     arguments = required(cached, "gevent").parent, f"jjq://127.0.0.1:{start()[1]}"
@@ -133,6 +134,7 @@ def test_greenlets_run_while_others_wait_for_the_broker(start, name):  # noqa: F
     assert (done.returncode, done.stderr) == (0, "")
 
 
+@pytest.mark.exhaustive
 def test_timeouts_end_pushes_and_reads_while_the_broker_is_frozen(start):  # noqa: F811
     with proxy(start()[1]) as relay:
         program = "import signal; signal.alarm(40)" + PATCHED + FROZEN

@@ -61,6 +61,7 @@ def calls_of(link):
     return [len(each.consumer_calls) for each in (link, *link._spares)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_streams", [True, False])
 def test_each_connection_carries_a_limited_number_of_consumers(start, monkeypatch, has_streams):  # noqa: F811
     monkeypatch.setattr(brokers, "_CONSUMER_CALLS", 2)
@@ -89,7 +90,7 @@ def test_nginx_example_leaves_the_default_ports_to_the_broker(tmp_path):
     assert port not in (defaults.flight_port, defaults.http_port, 9092, 4150)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_push_passes_nginx_while_150_subscribers_wait(start, monkeypatch):  # noqa: F811
     monkeypatch.setattr(connection, "_WAIT_S", 30.0)
     (server, port), states = start(), []
@@ -102,6 +103,7 @@ def test_push_passes_nginx_while_150_subscribers_wait(start, monkeypatch):  # no
         assert (orders.offsets()[0].end, states) == (1, ["connected"])
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("strays", [1, 1000])
 def test_further_connections_through_a_load_balancer_reach_the_same_broker(

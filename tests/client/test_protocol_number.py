@@ -99,7 +99,7 @@ def test_broker_refuses_reads_of_another_protocol(server):
     assert [code_of(error) for error in errors] == ["protocol_mismatch"] * 3
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_client_of_a_cluster_leaves_a_replaced_broker_and_fails_when_none_remains(database, bucket, tmp_path):
     with (
         running_cluster(database, bucket, tmp_path, size=2) as cluster,

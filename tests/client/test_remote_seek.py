@@ -59,6 +59,7 @@ def test_records_polled_during_a_seek_are_not_polled_again(tmp_path: Path, monke
         subscriber.close()
 
 
+@pytest.mark.slow
 def test_late_reply_to_a_close_does_not_leave_the_next_handle_locked(tmp_path, monkeypatch):
     with serving(tmp_path / "store", "--no-http") as broker, jjq.connect(broker.flight) as store:
         store.create_topic("t").push_many([b"a", b"b"])

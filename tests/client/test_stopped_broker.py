@@ -25,6 +25,7 @@ def stop(server, store):
     store.backend.connection.ping()
 
 
+@pytest.mark.slow
 def test_request_that_was_never_sent_can_be_repeated(start):
     server, port = start()
     with jjq.connect(f"jjq://127.0.0.1:{port}", retry_s=0.1) as store:
@@ -50,6 +51,7 @@ def test_publish_that_was_never_sent_reaches_the_restarted_broker(start):
         assert topic.read().read_all()["value"].to_pylist() == [b"once"]
 
 
+@pytest.mark.slow
 def test_waiting_coroutines_do_not_delay_another(start):
     with jjq.connect(f"jjq://127.0.0.1:{start()[1]}") as store:
         store.create_topic("t").push(b"x")
@@ -66,6 +68,7 @@ def test_waiting_coroutines_do_not_delay_another(start):
         assert [each.value for each in asyncio.run(main())] == [b"x"]
 
 
+@pytest.mark.slow
 def test_cancelled_receives_do_not_accumulate_during_an_outage(start):
     server, port = start()
     with jjq.connect(f"jjq://127.0.0.1:{port}") as store:
@@ -127,6 +130,7 @@ def test_producer_close_gives_up_on_a_frozen_broker(tmp_path):
         assert store.topic("b").read().read_all()["value"].to_pylist() == [b"first"]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("ending", ["", "del store; gc.collect()"], ids=["exit", "collection"])
 def test_unclosed_client_ends_silently_after_its_broker_was_killed(tmp_path, ending):

@@ -28,6 +28,7 @@ def stored_values(topic):
     return topic.read().read_all()["value"].to_pylist()
 
 
+@pytest.mark.slow
 def test_ten_thousand_calls_wait_for_a_restart_in_few_threads(start):
     server, port = start()
     values = [b"%d" % number for number in range(8000)]
@@ -74,6 +75,8 @@ def test_threads_that_wait_for_a_restart_share_requests(start):
         }
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("count", [6, 300])  # sent as Python values, and as an Arrow batch
 @pytest.mark.parametrize("restarts", [True, False])
 def test_shared_write_whose_reply_is_lost_is_stored_once(start, monkeypatch, count, restarts):
@@ -104,6 +107,7 @@ def test_shared_write_whose_reply_is_lost_is_stored_once(start, monkeypatch, cou
         assert sorted(stored_values(topic)) == sorted(values)
 
 
+@pytest.mark.slow
 def test_calls_that_outlast_their_retries_fail_as_unwritten(start):
     server, port = start()
     with jjq.connect(f"jjq://127.0.0.1:{port}", retry_s=0.2) as store:

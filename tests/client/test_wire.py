@@ -42,6 +42,7 @@ def test_message_round_trips(message: object) -> None:
     assert wire.decode(wire.encode(message)) == message
 
 
+@pytest.mark.slow
 @given(VALUES)
 def test_user_data_round_trips_with_any_key_names(value: object) -> None:
     found = wire.decode(wire.encode([wire.wrap_value(value)]))

@@ -68,6 +68,7 @@ def test_every_interface_lists_the_brokers(cluster, client, capsys):
     assert [(each["flight"], each["http"]) for each in json.loads(capsys.readouterr().out)] == expected
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("how", [signal.SIGTERM, signal.SIGKILL])
 def test_a_stopped_broker_leaves_and_its_clients_move(cluster, client, topic, how):
     node = cluster.nodes[0]
@@ -126,6 +127,7 @@ def test_segments_are_read_from_their_owners_and_cached_once(cluster, client, st
         assert values(client.topic("sharded")) == expected
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", ["value", "large", "batch", "commit", "rows", "writer"])
 def test_a_write_whose_reply_is_lost_is_not_repeated_on_the_next_broker(cluster, client, topic, kind):
     value = bytes(300_000 if kind == "large" else 1)
@@ -164,6 +166,7 @@ def test_a_stage_is_rebuilt_with_the_values_that_were_written(cluster, client):
     assert values(topic) == [0, 0, 1, 1, 2, 2]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("balanced", [False, True])
 def test_a_subscriber_resumes_exactly_when_it_returns_to_a_broker(cluster, topic, balanced):
     topic.push_many([b"a", b"b", b"c"])
@@ -178,6 +181,7 @@ def test_a_subscriber_resumes_exactly_when_it_returns_to_a_broker(cluster, topic
         assert (seen, subscriber.positions()) == ([b"a", b"b", b"c"], {0: 3})
 
 
+@pytest.mark.exhaustive
 def test_clients_leave_a_broker_that_has_lost_the_database(cluster, client, topic):
     topic.push(b"a")
     with cluster.nodes[0].back.outage():
@@ -185,6 +189,7 @@ def test_clients_leave_a_broker_that_has_lost_the_database(cluster, client, topi
         assert values(topic) == [b"a", b"b"]
 
 
+@pytest.mark.exhaustive
 def test_clients_leave_a_broker_that_is_silent(cluster, client, topic):
     topic.push(b"a")
     cluster.nodes[0].process.send_signal(signal.SIGSTOP)

@@ -70,6 +70,7 @@ def test_everything_continues_in_the_shared_store(source, database, bucket, caps
         migration.migrate(source, database.url, data=bucket.url)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("step", ["upload", "copy_catalog", "_retire", "publish"])
 def test_an_interrupted_migration_resumes(source, database, bucket, monkeypatch, step):
     def interrupt(*_):
@@ -118,6 +119,7 @@ def test_tokens_stay_in_force(source, database, bucket, tmp_path):
             assert [each.name for each in client.topics()] == ["raw"]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("pattern", ["topics/*/*/*.arrow", "objects/*/*"])
 def test_damage_stops_a_migration(source, database, bucket, pattern):
     path = next(source.glob(pattern))
@@ -184,6 +186,7 @@ def test_migration_with_a_cold_store_resumes_after_a_kill_at_every_step(tiered, 
     assert number > 15
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("checksum", ["valid", "as 0.2.0 wrote it"])
 def test_last_step_resumes_with_a_cold_store(tiered, database, tmp_path, monkeypatch, checksum):
     with monkeypatch.context() as patch:

@@ -38,6 +38,7 @@ def corrected_directory(tmp_path, kind="local", *, is_maintained=False):
     return path
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("is_maintained", [False, True])
 @pytest.mark.parametrize("kind", ["local", "archived", "evicted"])
 def test_shared_file_is_uploaded_once_and_outlives_the_replaced_topic(tmp_path, url, kind, is_maintained):
@@ -58,6 +59,7 @@ def test_shared_file_is_uploaded_once_and_outlives_the_replaced_topic(tmp_path, 
         assert_only_current_files_remain(store, CORRECTED_ROWS)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("change", ["none", "erase", "revert"])
 @pytest.mark.parametrize("step", ["add_aliases", "copy_catalog"])
 def test_resumed_migration_uploads_no_shared_file_again(tmp_path, url, monkeypatch, step, change):

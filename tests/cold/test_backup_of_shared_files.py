@@ -19,6 +19,8 @@ from tests.support.shared_files import (
 )
 from tests.support.stores import assert_intact
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def store(tmp_path, kind):
@@ -36,6 +38,7 @@ def read_backup(path):
         return rows(backup)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("is_update", [False, True])
 @pytest.mark.parametrize(("kind", "local_files"), [("local", DAYS + 1), ("archived", DAYS + 1), ("evicted", 1)])
 def test_backup_has_a_shared_file_once(store, tmp_path, local_files, is_update):
@@ -83,6 +86,7 @@ def test_grace_period_of_a_shared_object_starts_when_its_last_row_dies(store, tm
     assert (object_sizes(store), bucket_problems(store)) == ({}, [])
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("kind", ["evicted"])
 def test_maintenance_of_a_backup_deletes_no_object_that_the_store_has_named_since(store, tmp_path):
     recovery.backup(store, tmp_path / "backup")
@@ -109,6 +113,7 @@ def test_adopted_backup_keeps_shared_objects_and_deletes_the_others(store, tmp_p
     assert read_backup(tmp_path / "from-bucket") == CORRECTED_ROWS
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("kind", ["archived", "evicted"])
 @pytest.mark.parametrize("is_erased", [False, True])
 def test_adopted_backup_undoes_a_later_correction_in_the_bucket_too(store, tmp_path, is_erased):

@@ -80,6 +80,7 @@ def write_secrets(store, **settings):
     assert_intact(store)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("settings", [{}, {"sequence_by": "n", "partitions": 2}], ids=str)
 @pytest.mark.slow
 def test_a_deleted_value_leaves_an_idle_directory_and_its_cold_store(tmp_path, settings):
@@ -114,6 +115,7 @@ def test_a_deleted_value_leaves_a_shared_store(shared):
     assert b"SECRET" not in stored
 
 
+@pytest.mark.slow
 def test_background_runs_rewrite_a_base_once_in_a_seventh_of_the_history(tmp_path):
     with open_store(tmp_path) as store:
         fill(store)
@@ -131,6 +133,7 @@ def test_restore_finds_the_base(cold, tmp_path):
     assert_intact(tmp_path / "restored")
 
 
+@pytest.mark.slow
 def test_restore_uses_the_old_base_until_the_new_one_is_archived(path, cold, tmp_path):
     with open_store(path) as store:
         store.topic("t").delete("k0")
@@ -157,6 +160,7 @@ def test_a_rebuilt_catalog_has_the_base(path, cold, lost):
         assert assert_intact(store).unknown == []
 
 
+@pytest.mark.slow
 def test_a_catalog_rebuilt_from_an_outdated_start_has_the_latest_base(path):
     base = base_file(path)
     outdated = {
@@ -173,6 +177,7 @@ def test_a_catalog_rebuilt_from_an_outdated_start_has_the_latest_base(path):
     assert (report.lost, report.gone, table(path)) == ([], [], ROWS[1:])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("copy", ["store", "cold"])
 def test_repair_keeps_the_intact_copy(path, cold, tmp_path, copy):
     spoil(base_file(tmp_path / copy))
@@ -200,6 +205,7 @@ def test_a_damaged_footer_loses_no_row(path):
     assert (recovery.repair(path).gone, table(path)) == ([], ROWS)
 
 
+@pytest.mark.slow
 def test_lost_records_above_the_base_stay_reported(path):
     (segment,) = (each for each in files_with(path / "topics", b"row 19") if each.suffix == ".arrow")
     segment.unlink()

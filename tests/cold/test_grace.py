@@ -41,6 +41,7 @@ def test_every_handle_keeps_obsolete_objects_for_the_stored_period(open_store, t
             assert (work.report.errors, len(list((tmp_path / "bucket").rglob("*.arrow")))) == ([], objects)
 
 
+@pytest.mark.slow
 def test_period_survives_a_lost_catalog_and_a_lost_disk(store, url, tmp_path):
     history(store, segments=1)
     maintain(store)

@@ -39,6 +39,7 @@ def test_repair_of_a_lost_catalog_keeps_the_history(path):
     assert state(path) == EXPECTED
 
 
+@pytest.mark.slow
 def test_restore_from_the_cold_store_keeps_the_history(path, tmp_path):
     with jjq.open(path, maintenance=False) as store:
         store.set_cold_store((tmp_path / "cold").as_uri())
@@ -53,6 +54,7 @@ def test_migration_keeps_the_history(path, database, bucket):
     assert state(database.url) == EXPECTED
 
 
+@pytest.mark.slow
 def test_reinstated_topics_return_to_the_cold_store(path, tmp_path):
     with jjq.open(path, maintenance=False) as store:
         store.set_cold_store((tmp_path / "cold").as_uri())

@@ -107,6 +107,7 @@ def measure_correction(path, url, monkeypatch, day_count, state):
         return collections.Counter(requests)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("state", ["evicted", "local"])
 def test_requests_and_bytes_do_not_grow_with_unchanged_segments(tmp_path, url, bucket, monkeypatch, state):
     few = measure_correction(tmp_path / "few", url, monkeypatch, 12, state)
@@ -170,6 +171,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("is_erased", [False, True], ids=["with predecessor", "erased"])
 @pytest.mark.parametrize("change", CHANGES)
 def test_restore_and_repair_give_the_current_rows(store, evicted, url, tmp_path, change, is_erased):

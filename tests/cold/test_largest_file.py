@@ -35,6 +35,7 @@ def test_largest_segment_leaves_room_for_its_last_batch():
     assert largest.roll_bytes + largest.max_batch_bytes < min(object_store.MAX_OBJECT_BYTES.values())
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.usefixtures("small_limit")
 @pytest.mark.parametrize("write", ["push", "stage"])
 def test_segments_fit_in_the_bucket_whatever_segment_bytes_is(any_store, write):

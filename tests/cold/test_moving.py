@@ -44,6 +44,8 @@ def test_deleted_topic_file_is_uploaded_again(store, topic, url):
     assert restored(url) == {"t": numbered(0, 30)}
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("adopt", [False, True])
 @pytest.mark.parametrize("fault", ["object", "sidecar", "length"])
 def test_incomplete_copy_of_the_bucket_is_refused(store, topic, url, tmp_path, fault, adopt):
@@ -90,6 +92,7 @@ def test_backup_that_undoes_a_deletion_can_be_restored(store, topic, url, mistak
     assert restored(url) == {"t": numbered(0, 30)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("diverged", [False, True])
 def test_restore_follows_an_adopted_backup_that_reused_offsets(store, topic, url, diverged):
     backup = back_up(store)

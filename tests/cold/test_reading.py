@@ -77,6 +77,7 @@ def test_warming_skips_sleeping_subscribers(store, topic):
         assert warmed() == [20]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("budget", [0, 10_000])
 def test_cache_keeps_to_its_budget(store, budget):
     history(store, segments=12)

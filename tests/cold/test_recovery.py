@@ -46,6 +46,7 @@ def check(store, expected):
     assert assert_intact(store).unknown == []
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("lost", ["nothing", "catalog.db*", "catalog*.db*", "jjq.json"])
 def test_repair_keeps_evicted_history_even_during_an_outage(store, topic, bucket_proxy, lost):
     expected = fill(store)

@@ -43,6 +43,8 @@ def maintain_after(store, hours, stop=None):
     return work.report
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("stop", [None, threading.Event()], ids=["requested", "background"])
 def test_one_changing_row_replaces_the_base_twice_a_day(store, topic, tmp_path, stop):
     for hours, copies in ((1, 1), (2, 1), (11, 1), (13, 2)):

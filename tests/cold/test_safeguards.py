@@ -24,6 +24,7 @@ def as_written_by_0_2_0(url):
         layout.write_json(path, body)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("waits", [True, ["billing", "work", "absent"]])
 def test_awaited_consumers_are_recreated_and_each_holds_retention(store, url, tmp_path, waits):
     topic = history(store, retention_waits=waits, retention_segments=2)

@@ -40,6 +40,7 @@ def test_invalid_url_is_refused_without_repeating_a_secret(given):
     assert "hunter2" not in str(raised.value)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "provider",
     ["file", pytest.param("minio", marks=pytest.mark.slow), pytest.param("azurite", marks=pytest.mark.exhaustive)],

@@ -56,6 +56,7 @@ def first_version(store):
     evict_everything(store)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("overwrites", "kept", "deleted"), [(1, 2, 0), (2, 2, 0), (2, 0, 2)])
 def test_restore_is_complete_after_every_request(store, restored, tmp_path, monkeypatch, overwrites, kept, deleted):
@@ -81,6 +82,7 @@ def test_restore_is_complete_after_every_request(store, restored, tmp_path, monk
     assert (report.errors, report.archived, report.cold_deleted) == ([], 2 * overwrites, deleted)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("then", ["erase", "rename", "alter"])
 def test_archived_version_stays_while_its_replacement_cannot_be_uploaded(store, restored, then):
     if then == "alter":
@@ -102,6 +104,7 @@ def test_archived_version_stays_while_its_replacement_cannot_be_uploaded(store, 
     assert restored() == expected
 
 
+@pytest.mark.slow
 def test_revert_is_archived(store, restored):
     overwrite(store, 1)
     background_run(store)

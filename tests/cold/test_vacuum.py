@@ -37,6 +37,8 @@ def fill(store, name, key):
     store.delete_rows(name, "id <= 2")
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("key", ["id", None])
 def test_only_the_objects_of_the_table_go(store, tmp_path, key):
     fill(store, "t", key)
@@ -54,6 +56,7 @@ def test_only_the_objects_of_the_table_go(store, tmp_path, key):
     assert store.verify().problems == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("store", ["cold"], indirect=True)
 @pytest.mark.parametrize("key", ["id", None])
 def test_bucket_restores_the_table_after_a_vacuum(store, tmp_path, key):
@@ -66,6 +69,7 @@ def test_bucket_restores_the_table_after_a_vacuum(store, tmp_path, key):
         assert sorted(rows["id"].to_pylist()) == [*range(3, 10)]
 
 
+@pytest.mark.sampled(1)
 def test_vacuum_fails_while_its_objects_cannot_be_deleted(store, tmp_path, monkeypatch):
     def refuse(*_):
         raise jjq.ObjectStoreUnavailable("the bucket is down")
@@ -79,6 +83,8 @@ def test_vacuum_fails_while_its_objects_cannot_be_deleted(store, tmp_path, monke
     assert files_with(tmp_path, b"<t 1>") == []
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("swapped", ["t", "other"])
 def test_vacuum_right_after_a_swap_of_pushed_rows(store, tmp_path, swapped):
     fill(store, "t", None)

@@ -16,6 +16,8 @@ def parsed(texts, schema):
     return parse_objects(pa.array([b"skipped", *texts], pa.binary())[1:], schema)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("shape", ["plain", "list", "struct"])
 def test_agrees_with_row_conversion(shape):
     wrap, form = SHAPES[shape]

@@ -17,6 +17,8 @@ from jjq.server.operations.json_rows import encode_json
 from tests.support.json_values import LEAVES, SHAPES, VALUES, one_by_one
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.parametrize("with_decimal", [False, True])
 def test_batch_conversion_agrees_with_row_conversion(shape, with_decimal):

@@ -12,6 +12,7 @@ NUMBERS = ["0.00000012", "1.50", "1e3", "1E+03", "-2.5e-7", "0.0000000", "1e999"
 writers = pytest.mark.parametrize("write", WRITERS.values())
 
 
+@pytest.mark.slow
 def test_the_reference_table_is_current():
     assert reference.PAGE.read_text(encoding="utf-8") == reference.render(), "run python -m tests.columns.reference"
 

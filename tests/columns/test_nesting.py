@@ -67,6 +67,7 @@ class Event:
     v: dict[str, Any]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("way", ["push", "push_many", "producer", "pandas", "polars"])
 def test_endless_value_is_refused(tmp_path, way):
@@ -115,6 +116,7 @@ def test_arrow_column_that_is_too_deep_is_refused(tmp_path, depth, merge_schema)
             topic.push_table(pa.table({"deep": pa.nulls(1, kind)}), merge_schema=merge_schema)
 
 
+@pytest.mark.slow
 def test_very_deep_argument_is_an_invalid_one(tmp_path):
     deep = []
     for _ in range(1_000_000):

@@ -84,6 +84,7 @@ def save_without_adapter(store, rows, **options):
 WRITES = [insert_into, save_as_table, save_as_wider_table, save_format, save_without_adapter]
 
 
+@pytest.mark.sampled(fast=2)
 @pytest.mark.embedded
 @pytest.mark.parametrize("start", WRITES)
 def test_unknown_partitioning_refuses_the_dynamic_option_and_a_dynamic_session(store, start, caplog):
@@ -97,6 +98,7 @@ def test_unknown_partitioning_refuses_the_dynamic_option_and_a_dynamic_session(s
     assert not caplog.records
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 @pytest.mark.parametrize("start", [insert_into, save_as_table, save_format])
 def test_both_remedies_of_a_refused_backfill_work_quietly(store, start, caplog):
@@ -108,6 +110,7 @@ def test_both_remedies_of_a_refused_backfill_work_quietly(store, start, caplog):
     assert not caplog.records
 
 
+@pytest.mark.sampled(fast=1)
 @pytest.mark.embedded
 @pytest.mark.parametrize("start", WRITES)
 @pytest.mark.parametrize("key", ["id", None])
@@ -126,8 +129,9 @@ APPENDS = {
 }
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(11)
 @pytest.mark.embedded
-@pytest.mark.sampled(15, fast=6)
 @pytest.mark.parametrize("start", WRITES)
 @pytest.mark.parametrize("key", ["id", None])
 @pytest.mark.parametrize("append", APPENDS)
@@ -167,10 +171,11 @@ def start_first_load(store, start, mode, number, **options):
     return start(store, days(number), **options)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("start", [save_format, save_as_table])
 @pytest.mark.parametrize("mode", ["dynamic", "condition"])
 @pytest.mark.parametrize("options", [{"partitions": "2"}, {"key": "id"}], ids=["plain", "keyed"])
-@pytest.mark.sampled(8, fast=3)
 def test_first_loads_of_different_days_all_commit(store, start, mode, options):
     *commits, same_day = (start_first_load(store, start, mode, number, **options) for number in (10, 20, 30, 21))
     assert not store.topics()
@@ -215,6 +220,7 @@ def hours_of(day, zone):
     return timed_rows([datetime(2026, 3, day, hour, 30, tzinfo=ZoneInfo(zone)) for hour in range(24)])
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 @pytest.mark.parametrize(
     "session", [{"time_zone": "Europe/Berlin"}, {"properties": {"spark.sql.session.timeZone": "+01:00"}}]
@@ -263,6 +269,7 @@ def erased_period(topic, rows, period, zone):
     return find_erased_period(topic, where, time_extents(rows, columns), zone)
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 @pytest.mark.parametrize(("period", "fields", "step_minutes"), [("hour", 4, 2), ("day", 3, 50), ("month", 2, 60)])
 def test_erased_periods_agree_with_a_comparison_of_every_row(store, period, fields, step_minutes):

@@ -57,6 +57,7 @@ def codes(store):
     return "".join(sorted(filter(None, store.topic("t").read().read_all()["code"].to_pylist())))
 
 
+@pytest.mark.sampled(2, fast=1)
 @in_both_modes
 @pytest.mark.parametrize("columns", [{}, {"added": 1}])
 def test_changes_to_other_days_cause_no_conflict(store, frame, dynamic, columns):
@@ -66,6 +67,8 @@ def test_changes_to_other_days_cause_no_conflict(store, frame, dynamic, columns)
     assert codes(store) == "124cfizzz"
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @in_both_modes
 @pytest.mark.parametrize(
     "change",

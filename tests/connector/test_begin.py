@@ -141,6 +141,7 @@ def test_partition_assigned_later_starts_at_its_earliest(store: jjq.Store) -> No
     assert values(both, both.partitions(end, further)) == number(2, 4)
 
 
+@pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize("what", [{"subscribe": "u"}, {"subscribePattern": "u.*"}, {"assign": '{"u":[0]}'}])
 def test_a_checkpoint_of_other_topics_is_refused(
     store: jjq.Store, what: dict[str, str], caplog: pytest.LogCaptureFixture

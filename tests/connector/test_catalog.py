@@ -126,6 +126,7 @@ UNKNOWN = call("=", {}, literal("long", "1"))
 ONE, NULL = literal("long", "1"), literal("long", None)
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_filters_are_exact_or_left_out(adapter, store):
     predicates.create_topic(store)

@@ -23,6 +23,7 @@ print(gc.get_freeze_count())
 """
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("main", "spares"), [("pyspark.daemon", True), ("a_users_script", False)])
 def test_objects_are_frozen_only_in_spark_workers(tmp_path: Path, main: str, spares: bool) -> None:
     jjq.open(tmp_path / "store").close()

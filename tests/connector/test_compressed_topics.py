@@ -22,6 +22,7 @@ def test_the_byte_limit_counts_uncompressed_bytes(store):
     assert 90 < max(map(len, batches)) <= 100
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("latest", [False, True])
 def test_tasks_are_sized_by_uncompressed_bytes(store, monkeypatch, latest):
     monkeypatch.setattr(planning, "TASK_BYTES_MAX", 1 << 20)

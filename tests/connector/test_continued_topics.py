@@ -34,6 +34,8 @@ def stored(store, **options):
     return ids(store.topic("t").read(**options).read_all().to_pylist())
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("options", [{"subscriber": "s"}, {"maxOffsetsPerTrigger": 1}], ids=str)
 def test_a_stream_gets_each_carried_record_once(store, topic, before_swap, options):
     start, found = drain(reader := skipping(store, **options))
@@ -58,6 +60,7 @@ def test_a_stream_gets_each_carried_record_once(store, topic, before_swap, optio
     assert ids(readers.rows(legacy, legacy.partitions(start, end))) == list(range(5, 11))
 
 
+@pytest.mark.slow
 def test_a_stream_without_the_option_stops_although_its_subscriber_moves(store, topic, before_swap):
     at, _ = drain(plain := skipping(store, skipChangeCommits=False, subscriber="s"))
     before_swap(lambda: push(store, 5))
@@ -69,6 +72,7 @@ def test_a_stream_without_the_option_stops_although_its_subscriber_moves(store, 
     assert drain(skipping(store, skipChangeCommits=False))[1] == [2, 3, 4, 5, 6]
 
 
+@pytest.mark.slow
 def test_a_stream_gets_a_load_with_timestamps_after_a_correction(store, topic, before_swap):
     store.delete_rows("t", "id = 1")
     at, _ = drain(reader := skipping(store))
@@ -77,6 +81,8 @@ def test_a_stream_gets_a_load_with_timestamps_after_a_correction(store, topic, b
     assert drain(reader, at)[1] == [5, 6, 7]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("undo", ["revert", "version", "time"])
 def test_earlier_states_and_undoing_keep_the_carried_records(store, topic, before_swap, undo):
     store.delete_rows("t", "id = 1")
@@ -100,6 +106,7 @@ def test_earlier_states_and_undoing_keep_the_carried_records(store, topic, befor
     assert (stored(store), drain(skipping(store), at)[1]) == ([2, 3, 4, 5, 6], [5, 6])
 
 
+@pytest.mark.sampled(5, fast=2)
 @pytest.mark.parametrize("pushed", [0, 9])
 @pytest.mark.parametrize("read", ["fixed", "live", "two frames"])
 def test_an_overwrite_from_its_own_topic_never_doubles_a_carried_record(store, topic, read, pushed):

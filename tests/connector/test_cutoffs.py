@@ -52,6 +52,8 @@ def scan(store, *wanted, **options):
     return sorted(row["id"] for row in rows(*plan(store, *wanted, **options)))
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(3)
 @pytest.mark.embedded
 @pytest.mark.parametrize("column", VALUES)
 def test_the_first_rows_and_their_ties_are_returned(store, column):
@@ -102,6 +104,7 @@ def test_statistics_that_are_far_too_wide_lose_no_row(store, monkeypatch):
     assert scan(store, first("id")) == list(range(41))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("eager_snapshots")
 def test_a_keyed_table_takes_its_cutoff_from_current_rows(store):
     topic = load(store, key="id")
@@ -120,6 +123,7 @@ def test_the_cutoff_is_computed_again_after_a_trim(store):
     assert [row["id"] for row in rows(reader, reader.partitions())] == [20]
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 @pytest.mark.parametrize(("cores", "options", "expected"), [(2, {}, 2), (2, {"minPartitions": "4"}, 4), (64, {}, 12)])
 def test_partitions_share_tasks_only_while_every_core_has_one(store, monkeypatch, cores, options, expected):

@@ -59,6 +59,7 @@ def file(request: pytest.FixtureRequest, store: jjq.Store) -> Iterator[File]:
     assert not found.notices(found.whole, "mended")
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 def test_a_flipped_bit_never_gives_a_task_a_wrong_row(file: File) -> None:
     noticed = 0
@@ -69,6 +70,7 @@ def test_a_flipped_bit_never_gives_a_task_a_wrong_row(file: File) -> None:
     assert noticed > (len(file.whole) - file.head) // 13 // 2
 
 
+@pytest.mark.sampled(2, fast=1)
 @pytest.mark.parametrize(("size", "step"), [(64, 64), (512, 128)])
 def test_task_detects_a_zeroed_range_anywhere(file: File, size: int, step: int) -> None:
     whole = file.whole
@@ -78,6 +80,7 @@ def test_task_detects_a_zeroed_range_anywhere(file: File, size: int, step: int) 
         assert noticed or hole == whole or position < file.head, position
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 def test_task_detects_truncation_at_any_byte(file: File) -> None:
     whole = file.whole

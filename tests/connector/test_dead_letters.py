@@ -51,6 +51,7 @@ def headers(letter):
     return {header["key"]: header["value"].decode() for header in letter["_headers"]}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("task", [0, LATE_TASK])
 def test_bad_rows_become_letters_once_in_the_same_commit(store, table, task):
     faults = random.Random(1).choices([None] * 12 + list(FAULTS), k=60)
@@ -76,6 +77,7 @@ def test_bad_rows_become_letters_once_in_the_same_commit(store, table, task):
     assert (writer.query.dead_letter.name, writer.query.dead_letters) == ("dead", len(bad))
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_large_task_through_a_broker_keeps_its_good_rows(store, table, broker):
     rows = batch_of(*[row(number) | {"text": "a" * 900} for number in range(6000)], row(6000, "n"))
@@ -251,6 +253,7 @@ def retry(store, source="dead", target="t", name="retry"):
     return {stored["id"]: stored["n"] for stored in store.topic(target).table().to_pylist()}
 
 
+@pytest.mark.slow
 def test_retry_applies_only_the_letters_whose_key_has_not_changed(store, table):
     source = sink(store, deadLetter="dead")
     micro_batch(source, [batch_of(row(0), row(3))], 0)
@@ -276,6 +279,7 @@ def test_outdated_letter_stops_neither_its_retry_nor_the_query(store, table):
     assert store.topic("t").table().sort_by("id")["n"].to_pylist() == [1, 300, 1]
 
 
+@pytest.mark.slow
 def test_later_letter_replaces_the_retry_of_an_earlier_one(store, table):
     source = sink(store, deadLetter="all")
     for batch, count in enumerate([300, 400]):
@@ -288,6 +292,7 @@ def test_later_letter_replaces_the_retry_of_an_earlier_one(store, table):
     assert retried == [{0: 300}, {0: 400}]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", ["empty", "overwrite"])
 def test_retry_does_not_revive_a_key_that_was_removed_with_all_rows(store, table, change):
     micro_batch(sink(store, deadLetter="dead"), [batch_of(row(0, "n"), row(1, "n"))])
@@ -316,6 +321,7 @@ def test_letter_without_a_position_only_adds_a_missing_key(store, table):
     assert retry(store) == {0: 1, 1: 300}
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.embedded
 @pytest.mark.parametrize("limits", [{}, {"max_record_bytes": 32 << 20}])
@@ -395,6 +401,7 @@ def test_object_lasts_as_long_as_its_letter(store, narrow_sink):
     assert store.list_objects() == []
 
 
+@pytest.mark.slow
 def test_redaction_of_a_letter_deletes_its_object(store, narrow_sink):
     micro_batch(narrow_sink, [pa.record_batch({"value": [b"private" * 200, LONG_VALUE]})])
     store.redact("dead", "_offset = 0")

@@ -48,6 +48,7 @@ def test_topic_without_a_schema_starts_at_its_end(store, create):
     assert first_batch(create, store)[1] == []
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 @each_protocol
 def test_start_includes_the_rows_of_a_base(store, create):

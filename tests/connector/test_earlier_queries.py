@@ -33,6 +33,7 @@ def run_and_lose_checkpoint(job, next_name="job"):
     job.lose_checkpoint()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("next_name", ["job", None])
 @pytest.mark.parametrize("is_legacy", [False, True])
 def test_repeating_job_is_warned_once_and_the_advice_gives_each_row_once(job, next_name, is_legacy, caplog):
@@ -73,6 +74,7 @@ REPEATING = [nothing, rename_source, rename_target, correct_source, delete_from_
 HEALTHY = [empty_and_refill_target, replace_target, recreate_target, continue_by_hand, read_another_source]
 
 
+@pytest.mark.sampled(3, fast=1)
 @pytest.mark.parametrize("operation", REPEATING + HEALTHY)
 def test_only_a_start_that_repeats_rows_is_warned(job, operation, caplog):
     run_and_lose_checkpoint(job)
@@ -91,6 +93,7 @@ def test_upsert_that_starts_over_is_warned_only_if_it_means_to_resume(job, next_
     assert len(caplog.records) == warning_count
 
 
+@pytest.mark.slow
 def test_query_that_commits_meanwhile_counts_as_running(job, caplog, monkeypatch):
     job.copy(1)
     first_query = job.start()
@@ -108,6 +111,7 @@ def test_query_that_commits_meanwhile_counts_as_running(job, caplog, monkeypatch
     assert caplog.records == []
 
 
+@pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize(("application", "subscriber", "warning_count"), [("a", "b", 0), ("a", "a", 1), ("b", "b", 1)])
 def test_queries_of_one_application_with_their_own_subscribers_are_two_jobs(
     job, application, subscriber, warning_count, caplog, monkeypatch

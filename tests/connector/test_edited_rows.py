@@ -15,6 +15,7 @@ pytestmark = pytest.mark.embedded
 SCHEMA = topic_schema(StructType([*(StructField(*column) for column in KAFKA_TYPES.items()), *EDIT_COLUMNS]))
 
 
+@pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize("change", [{"topic": "other"}, {"topic": None}, {"timestampType": 0}])
 def test_an_update_of_the_topic_or_timestamp_type_is_refused(store, change):
     topic = store.create_topic("t")

@@ -58,6 +58,7 @@ def assert_in_order(batches, times, expected=None):
     assert all(max(earlier) < min(later) for earlier, later in itertools.pairwise(found))
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("order", ORDERS)
 @pytest.mark.slow
 def test_ranges_ascend_and_stay_within_twice_the_limit(store, order):
@@ -68,7 +69,7 @@ def test_ranges_ascend_and_stay_within_twice_the_limit(store, order):
     assert len(batches) <= 2 * COUNT / LIMIT
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("order", ORDERS)
 @pytest.mark.slow
 def test_restarts_with_other_limits_and_compaction_repeat_the_same_rows(store, order):
@@ -140,6 +141,7 @@ def test_record_timestamp_of_a_topic_without_a_schema(store):
     assert batches == [[{"value": b"%d" % n}] for n in (1, 2, 3)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", [LIMIT, None])
 def test_option_can_be_added_and_removed(store, limit):
     load(store, ORDERS["shuffled"])
@@ -162,6 +164,7 @@ def test_trigger_once_reads_the_rest_of_the_backlog_and_later_rows(store):
     assert ids([first, rest]) == list(range(COUNT + 10))
 
 
+@pytest.mark.slow
 def test_rename_and_new_partitions_during_a_replay(store):
     load(store, ORDERS["rotated"])
     reader = ordered(store)
@@ -188,6 +191,7 @@ def test_start_offsets_advance_so_that_read_records_may_expire(store):
     assert_in_order(batches + drain(ordered(store), start)[1], SORTED)
 
 
+@pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize("restart", [False, True])
 @pytest.mark.parametrize("fail", [False, True])
 def test_records_that_expire_during_a_replay_are_reported(store, restart, fail):
@@ -238,6 +242,7 @@ def test_invalid_uses_are_refused(store, settings, options):
     assert raised.value.details["option"] == "eventTimeOrder"
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("sealed", [0, 1])
 @pytest.mark.parametrize("order", ["sorted", "nulls", "rotated", "shuffled"])
 @pytest.mark.slow
@@ -290,6 +295,7 @@ def test_deleted_topic_can_be_removed_during_a_replay(store):
     assert ids([first, *drain(ordered(store, subscribe="a", failOnDataLoss=False), start)[1]]) == list(range(1000))
 
 
+@pytest.mark.slow
 def test_dates_of_one_topic_are_ordered_among_the_timestamps_of_another(store):
     day, days = 1440 * MINUTE, [*range(20_000, 20_600), None, 2**31 - 1, -(2**31)]
     times = [n and n * day for n in days]

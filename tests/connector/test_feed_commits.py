@@ -46,6 +46,8 @@ def micro_batches(store, at=None, **options):
         yield sorted(row["n"] for row in found if row["_change_type"] != "update_preimage")
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("reader_of", [batch, stream])
 @pytest.mark.parametrize("key", ["id", None])
 def test_versions_select_changes_and_add_the_commit_columns(store, reader_of, key):
@@ -141,6 +143,7 @@ def test_checkpoint_inside_a_commit_resumes(store):
     assert list(micro_batches(store, at, maxOffsetsPerTrigger=8)) == [[0, 0, *[1] * 6], [2] * 6]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("limit", [{"maxOffsetsPerTrigger": 9}, {"maxBytesPerTrigger": 15_000}])
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.slow
@@ -210,6 +213,7 @@ def test_batch_from_a_version_cannot_end_inside_a_recorded_one(store):
         read(store, batch, startingVersion=0, endingTimestamp=time)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("timestamps", ["broker", "producer"])
 @pytest.mark.parametrize("reader_of", [batch, stream])
 def test_ending_timestamp_of_a_commit_needs_a_choice(store, reader_of, timestamps):

@@ -18,6 +18,8 @@ from tests.support.connector_broker import broker
 from tests.support.readers import batch
 from tests.support.writers import save, sink
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["broker"]
 
 REMOVALS = ("delete", "update_preimage")
@@ -128,6 +130,7 @@ def in_catalog(store, **options):
 every_reader = pytest.mark.parametrize("reader_of", [plain, adapted, in_catalog])
 
 
+@pytest.mark.sampled(8)
 @every_reader
 @pytest.mark.parametrize(("first", "last"), [(0, None), (2, 2), (2, 5), (3, 3), (4, 6), (5, 99), (6, None), (7, 7)])
 def test_versions_select_changes_in_any_topic(store, corrected, reader_of, first, last):
@@ -136,6 +139,7 @@ def test_versions_select_changes_in_any_topic(store, corrected, reader_of, first
     assert Counter(found) == expected(max(first, 1), min(last or 7, 7))
 
 
+@pytest.mark.sampled(5)
 @every_reader
 @pytest.mark.parametrize(("first", "last"), [(1, 7), (2, 4), (3, 3), (4, 6)])
 def test_times_select_changes_in_any_topic(store, corrected, reader_of, first, last):
@@ -171,6 +175,7 @@ def test_changes_clause_crosses_corrections(store, corrected, monkeypatch, unit)
     }
 
 
+@pytest.mark.sampled(4)
 @every_reader
 @pytest.mark.parametrize(
     "options", [{}, {"minPartitions": 9}, {"maxRecordsPerPartition": 2}], ids=["default", "min-tasks", "max-rows"]
@@ -195,6 +200,7 @@ def test_live_read_gains_later_corrections_in_order(store, corrected, reader_of)
     assert Counter(found) == expected(2) + Counter([(10, 7, "delete", 8)])
 
 
+@pytest.mark.core
 def test_live_tasks_share_a_correction_that_follows_their_plan(store):
     create(store)
     append(store, range(6), 1)
@@ -205,6 +211,7 @@ def test_live_tasks_share_a_correction_that_follows_their_plan(store):
     assert Counter(found) == expected(1, 2)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("unit", ["version", "time"])
 @pytest.mark.parametrize(("first", "last"), [(2, None), (2, 5), (2, 99), (7, None), (7, 7)])
 def test_dataframe_keeps_its_rows_and_tasks(store, corrected, unit, first, last):
@@ -230,6 +237,7 @@ def test_scans_of_one_statement_end_at_one_moment(store, corrected):
     assert Counter(row[:4] for row in adapter.scan(table, moment=statement_moment, **arguments)) == expected(2)
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize(
     ("where", "matches"),
     [
@@ -260,6 +268,7 @@ def test_pruned_columns_counts_and_limits_have_every_change(store, corrected):
     assert frame.rows(columns=["id"], firstRows=first_rows).count({"id": 0}) == 2
 
 
+@pytest.mark.core
 def test_size_includes_the_removed_rows(store):
     create(store, schema={"id": int, "text": str}).push_table(pa.table({"id": range(300), "text": ["x" * 1000] * 300}))
     store.topic("t").versions()

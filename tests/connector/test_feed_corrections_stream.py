@@ -78,6 +78,7 @@ def checkpoint(store):
     return drain(feed(store))[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("create_reader", [readers.stream, readers.adapter_stream], ids=["python", "adapter"])
 @pytest.mark.parametrize("restarts", [False, True], ids=["running", "restarted"])
 def test_appends_keep_the_limit_and_each_correction_is_one_micro_batch(store, create_reader, restarts):
@@ -98,6 +99,7 @@ def test_appends_keep_the_limit_and_each_correction_is_one_micro_batch(store, cr
     assert batches == [["+10", "+11"], ["+12", "+13"], reloaded_day, ["-11"], ["+20"], []]
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_feed_crosses_through_a_broker(store, checkpoint, broker):  # noqa: F811
     push(store, 10)
@@ -117,6 +119,7 @@ def test_minimum_does_not_delay_a_correction(store):
     assert drain(reader, position)[1] == [["+10"], ["-1"]]
 
 
+@pytest.mark.slow
 def test_replacement_revert_and_restore_delete_all_rows_and_insert_the_new_ones(store, checkpoint):
     first_version = latest_version(store)
     store.overwrite_topic("t", [{"day": 0, "n": 9}])
@@ -139,6 +142,7 @@ def test_first_load_by_an_overwrite_needs_no_replaced_topic(store):
     assert drain(reader, start)[1] == [["+1"]]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.slow
 def test_sum_of_the_changes_is_the_table_after_random_statements_and_restarts(store, seed):
@@ -172,6 +176,7 @@ def test_sum_of_the_changes_is_the_table_after_random_statements_and_restarts(st
     assert +counts == Counter((row["day"], row["n"]) for row in store.topic("t").read().read_all().to_pylist())
 
 
+@pytest.mark.slow
 def test_repeated_correction_has_the_same_tasks_after_later_corrections_and_maintenance(store, checkpoint):
     reload_day(store, 0, 5, 6, 7)
     reader = feed(store, maxRecordsPerPartition=1)
@@ -183,6 +188,7 @@ def test_repeated_correction_has_the_same_tasks_after_later_corrections_and_main
     assert [row["_change_type"] for [row] in tasks] == ["delete"] * 4 + ["insert"] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("starts_at_correction", [False, True], ids=["earliest", "version"])
 def test_correction_before_the_first_micro_batch_is_read_once_even_in_a_repeat(store, starts_at_correction):
     create(store)
@@ -197,6 +203,7 @@ def test_correction_before_the_first_micro_batch_is_read_once_even_in_a_repeat(s
     assert [changes(first_rows), *drain(restarted, end)[1]] == expected
 
 
+@pytest.mark.slow
 def test_available_now_ends_in_the_topic_that_was_current_at_its_start(store, checkpoint):
     store.delete_rows("t", "n = 1")
     push(store, 10)
@@ -217,6 +224,7 @@ def test_available_now_reads_the_table_if_a_correction_comes_between_its_end_and
     assert drain(reader)[1] == [["+2", "+3", "+4"]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["Version", "Timestamp"])
 def test_start_and_end_may_lie_in_replaced_topics(store, kind):
     create(store)
@@ -259,6 +267,7 @@ def test_other_topics_wait_for_the_micro_batch_of_a_correction(store):
     assert [changes(first_rows), *drain(restarted, end)[1]] == [["-1"], ["+10"], ["-2"]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_legacy", [False, True], ids=["4.2", "4.0"])
 def test_feed_follows_a_table_that_was_corrected_and_renamed(store, checkpoint, is_legacy):
     push(store, 10)
@@ -291,6 +300,7 @@ def test_backlog_in_order_of_event_time_is_finished_before_a_correction(store):
     assert [changes(first_rows), *drain(restarted, position)[1]] == [["+1"], ["+2"], ["-2"]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_new", [False, True], ids=["restarted", "new"])
 def test_first_micro_batch_of_spark_4_0_has_all_corrections_in_order(store, checkpoint, is_new):
     options = {"startingVersion": latest_version(store) + 1} if is_new else {}
@@ -309,6 +319,7 @@ def test_first_micro_batch_of_spark_4_0_has_all_corrections_in_order(store, chec
     assert changes(rows(restarted, restarted.partitions(end, restarted.latestOffset()))) == ["-1"]
 
 
+@pytest.mark.slow
 def test_first_trigger_of_spark_4_0_reaches_the_end_also_if_the_start_is_known(store):
     """availableNow runs only that trigger."""
     create(store)
@@ -325,6 +336,7 @@ def test_first_trigger_of_spark_4_0_reaches_the_end_also_if_the_start_is_known(s
     assert changes(rows(reader, reader.partitions(end, reader.latestOffset()))) == ["-2"]
 
 
+@pytest.mark.slow
 def test_ending_time_of_a_correction_must_say_whether_it_is_included(store, checkpoint):
     store.delete_rows("t", "n = 1")
     correction_time = time_of(store.topic("t").versions()[0].timestamp).isoformat()
@@ -357,6 +369,7 @@ def test_copy_stops_at_a_new_column_and_gets_it_after_a_restart(store, checkpoin
     assert [row["note"] for row in rows(restarted, restarted.partitions(checkpoint, end))] == [None] * 4 + ["new"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("row", [{"n": 9}, {"day": 0, "m": 9}, {"day": "0", "n": 9}], ids=["drop", "rename", "retype"])
 def test_lost_column_stops_the_feed_before_any_row_is_read_without_it(store, checkpoint, row):
     running = feed(store)
@@ -370,6 +383,7 @@ def test_lost_column_stops_the_feed_before_any_row_is_read_without_it(store, che
         feed(store).partitions(checkpoint, planned_end)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_running", [False, True], ids=["restarted", "running"])
 def test_erased_topic_is_a_loss_that_names_history(store, checkpoint, caplog, is_running):
     push(store, 10)
@@ -417,6 +431,7 @@ def test_plain_stream_is_advised_to_read_the_feed_which_continues_its_checkpoint
     assert drain(feed(store), position)[1] == [["-1"]]
 
 
+@pytest.mark.slow
 def test_subscriber_does_not_block_a_correction_and_moves_with_the_feed(store):
     create(store)
     reader = feed(store, subscriber="job")
@@ -450,6 +465,7 @@ def test_reported_lag_counts_the_rows_of_later_corrections(store, checkpoint):
     assert lags == [8, 3, 2, 0]
 
 
+@pytest.mark.slow
 def test_route_is_planned_once_however_many_corrections_are_unread(store, checkpoint, monkeypatch):
     for n in (1, 2, 3, 4):
         store.delete_rows("t", f"n = {n}")
@@ -460,6 +476,7 @@ def test_route_is_planned_once_however_many_corrections_are_unread(store, checkp
     assert len(plans) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_legacy", [False, True], ids=["adapter", "4.0"])
 @pytest.mark.parametrize("steps", [1, 3], ids=["planned", "committed"])
 @pytest.mark.parametrize("keeps_checkpoint", [False, True], ids=["resumed", "restarted"])

@@ -41,6 +41,7 @@ def test_repeated_micro_batch_has_the_same_rows(store, topic):
     assert images(first) == [(10, "update_preimage"), (11, "update_postimage")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("operation", ["redact", "trim"])
 def test_readers_warn_once_when_they_pass_a_removal(store, caplog, monkeypatch, operation):
     def warnings_of(read):
@@ -95,6 +96,7 @@ def test_emptying_stops_only_streams_that_have_read_the_rows(store, topic):
     assert images(rows(legacy, legacy.partitions(legacy.initialOffset(), end))) == [(12, "insert")] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("start", "restarts"), [("earliest", False), ("earliest", True), ("latest", False)])
 def test_emptying_stops_an_idle_stream(store, topic, start, restarts):
     reader = stream(store, readChangeFeed=True, startingOffsets=start)
@@ -114,6 +116,7 @@ def test_reads_that_would_mix_up_the_images_are_refused(store, topic):
     assert len(rows(reader, reader.partitions())) == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_replaced", [False, True])
 def test_stream_from_a_time_before_rows_were_removed_is_a_loss(store, topic, is_replaced):
     def read(**options):
@@ -176,6 +179,7 @@ def test_feed_table_can_be_read_on_every_spark_but_never_changed(store, topic, m
     assert adapter.scan(feed) == [(1, 10, "insert"), (1, 10, "update_preimage"), (1, 11, "update_postimage")]
 
 
+@pytest.mark.slow
 def test_added_key_stops_a_feed_and_a_new_one_has_the_later_changes(store):
     store.create_topic("t", schema={"id": int, "n": int}).push_many([{"id": 1, "n": 10}, {"id": 2, "n": 20}])
     reader = stream(store, readChangeFeed=True)

@@ -75,6 +75,7 @@ def sql(store, backend, request):
     return lambda statement: query(store.path / layout.CATALOG, statement)
 
 
+@pytest.mark.slow
 def test_a_narrow_filter_opens_one_file_in_any_order_of_its_terms(store, opened, sql):
     load(store)
     nested = f"context.day BETWEEN '{TIMES[52].date()}' AND '{TIMES[54].date()}'"
@@ -86,6 +87,7 @@ def test_a_narrow_filter_opens_one_file_in_any_order_of_its_terms(store, opened,
     assert (ids(store, f"at {SPAN}"), len(opened)) == ([52, 53, 54], FILES)
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_a_broker_opens_only_the_file_that_a_filter_partly_matches(store, opened, broker):  # noqa: F811
     load(store)
@@ -107,6 +109,7 @@ def test_round_trips_do_not_grow_with_the_partitions(shared):
     assert trips[0] == trips[1]
 
 
+@pytest.mark.slow
 def test_the_catalog_gives_the_same_values_as_the_footers(store, opened):
     columns = {
         "zoned": pa.array([-(10**16), 1_793_511_000_000_001, None], pa.timestamp("us", "America/New_York")),
@@ -125,6 +128,7 @@ def test_the_catalog_gives_the_same_values_as_the_footers(store, opened):
     assert copied == list(topic.reader.bounds(slices, list(columns), batches=True))
 
 
+@pytest.mark.slow
 def test_a_wide_topic_has_its_times_copied_first_and_never_its_text(store, sql):
     numbers = {f"n{n}": EVENTS["id"] for n in range(MAX_COLUMNS)}
     load(store, pa.table(numbers | EVENTS.to_pydict()))
@@ -133,6 +137,7 @@ def test_a_wide_topic_has_its_times_copied_first_and_never_its_text(store, sql):
     assert ids(store, "id = 77") == [77]
 
 
+@pytest.mark.slow
 def test_files_from_before_a_column_are_ruled_out_unopened(store, opened):
     load(store).push_table(
         pa.table({"id": [-1], "at": TIMES[:1], "context": [{"score": 5}]}), timestamp="at", merge_schema=True

@@ -14,6 +14,7 @@ from tests.readers.model import Model, moment
 from tests.support.adapter_requests import Frame, at_least, reused, rows_of
 
 
+@pytest.mark.sampled(3, fast=2)
 @pytest.mark.parametrize(
     "options",
     [
@@ -70,6 +71,7 @@ def test_a_relative_time_does_not_move_after_the_first_use(store):
     assert (frame.rows(), len(frame.plain_rows())) == ([], 1)
 
 
+@pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize("selection", [{"topic": "new"}, {"subscribePattern": "n.*"}, {"assign": '{"new": [0]}'}])
 def test_table_at_a_time_is_read_from_the_topic_of_that_time(store, selection):
     store.create_topic("t", schema={"n": int, "m": int}, key="m").push_many([{"n": 1, "m": 1}, {"n": 2, "m": 1}])
@@ -105,6 +107,7 @@ def test_the_change_feed_of_a_topic_without_a_schema_has_a_size(store):
     assert frame.rows() == frame.plain_rows()
 
 
+@pytest.mark.sampled(3, fast=1)
 @pytest.mark.parametrize(
     ("kind", "option", "before", "after"),
     [
@@ -128,6 +131,7 @@ def test_a_table_or_feed_reports_rows_that_are_lost_after_the_first_use(store, k
     assert len(lenient.rows()) < len(first)
 
 
+@pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize(
     ("before", "after"), [("write", "move_base"), ("write empty write", "write"), ("", "write empty")]
 )
@@ -163,6 +167,7 @@ def test_the_conflict_of_an_overwrite_advises_a_new_load(store):
     assert Frame(store, topic="t").rows() == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("adapter", [False, True])
 @pytest.mark.parametrize("kind", ["keyed", "compacted"])
 def test_a_planned_feed_reports_changes_that_a_base_has_replaced(store, caplog, kind, adapter):
@@ -180,6 +185,7 @@ def test_a_planned_feed_reports_changes_that_a_base_has_replaced(store, caplog, 
     assert reused(store, adapter, readChangeFeed=True)() == lenient()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{"latestByKey": False}, {}, {"readChangeFeed": True}])
 def test_the_topic_column_keeps_the_name_of_the_first_use(store, options):
     Model(store, "keyed", 0).run("write move_base write")

@@ -97,6 +97,7 @@ def read(host, driver, store):
     return pa.ipc.read_record_batch(pa.py_buffer(rows), ROWS.schema)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("forks", [True, False])
 def test_children_write_and_read_and_end_with_their_links(store, stack, tmp_path_factory, forks):

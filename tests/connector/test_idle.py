@@ -17,6 +17,7 @@ def endless_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(idle_wait, name, 3600.0)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("endless_pauses")
 @pytest.mark.parametrize("partitions", [2, 40])
 def test_an_idle_query_is_woken_by_a_push(store: jjq.Store, partitions: int) -> None:

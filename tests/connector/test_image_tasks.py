@@ -58,6 +58,7 @@ def merged(store):
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "task_count"), [({}, 2), ({"minPartitions": 5}, 10), ({"maxRecordsPerPartition": 3}, 14)], ids=str
 )
@@ -74,6 +75,7 @@ def test_removals_precede_additions_and_a_repeat_has_the_same_tasks(store, merge
     assert rows_by_task(reader, plan(store, reader)) == task_rows
 
 
+@pytest.mark.slow
 def test_large_swap_is_divided_without_options(store):
     store.create_topic("t", schema={"n": int}).push_table(pa.table({"n": pa.arange(0, 600_000)}))
     store.delete_rows("t", "n > 0")
@@ -84,6 +86,7 @@ def test_large_swap_is_divided_without_options(store):
     assert len(pickle.dumps(tasks)) < 3000
 
 
+@pytest.mark.slow
 def test_only_assigned_partitions_are_read(store, merged):
     reader = feed_reader(store, metadata="_partition")
     rows = [row for rows in rows_by_task(reader, plan(store, reader, [1])) for row in rows]
@@ -91,6 +94,7 @@ def test_only_assigned_partitions_are_read(store, merged):
     assert {n for n, _, _ in rows} - {200} == {n for n, _ in merged if n % 100 >= 20}
 
 
+@pytest.mark.slow
 def test_where_tests_each_image_its_type_and_its_version(store, merged):
     version = last_swap(store).after.version
     assert changes(store, where="n IN (2, 3, 104)") == [(2, "update_preimage"), (104, "update_postimage")]
@@ -99,6 +103,7 @@ def test_where_tests_each_image_its_type_and_its_version(store, merged):
     assert changes(store, where=f"_commit_version != {version}") == []
 
 
+@pytest.mark.slow
 def test_commit_columns_and_pruned_columns(store, merged):
     version = last_swap(store).after
     rows = changes(store, metadata="_commit_version,_commit_timestamp,_topic")
@@ -128,6 +133,7 @@ def test_topic_without_a_schema_has_kafkas_columns(store):
     ]
 
 
+@pytest.mark.slow
 def test_erased_replaced_topic_fails_planning_and_tasks_unless_loss_is_accepted(store, merged):
     reader = feed_reader(store)
     swap = last_swap(store)

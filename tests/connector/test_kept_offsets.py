@@ -19,6 +19,7 @@ def erase(store, *numbers):
     store.erase_replaced("t")
 
 
+@pytest.mark.slow
 def test_stream_gets_only_the_appends_between_erased_corrections(store):
     push(store, 3, 4)
     at, _ = drain(skipping(store))
@@ -102,6 +103,7 @@ def test_a_planned_batch_leaves_the_offsets_of_the_next_one_unused(store):
     assert [(row["_offset"], row["id"]) for row in found] == [(1, 3), (2, 5), (3, 7)]
 
 
+@pytest.mark.slow
 def test_a_batch_with_recorded_tasks_is_planned_again_after_an_erasure(store):
     options = {"maxOffsetsPerTrigger": 1, "eventTimeOrder": "_timestamp", "failOnDataLoss": False}
     at, _ = drain(reader := skipping(store, **options))
@@ -148,6 +150,8 @@ def test_subscriber_and_latest_offsets_keep_showing_the_lag(store):
     assert (lag(), latest["id"], latest["1"][0] - reached["1"][0]) == (3, reached["id"], 2)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, 2, 3))])
 @pytest.mark.parametrize(
     "options",
@@ -189,6 +193,7 @@ def test_starting_offsets_from_before_a_correction_skip_nothing(store):
         assert drain(skipping(store, startingOffsets=json.dumps(given)))[1] == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_erased", [False, True])
 def test_stream_gets_only_the_appends_around_rows_that_were_written_back(store, is_erased):
     push(store, 3, 4)
@@ -235,6 +240,7 @@ def remaining(reader, at):
     return [value for batch in readers.drain(reader, at)[1] for value in values(batch)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", ["delete", "revert", "overwrite", "backlog", "available now"])
 def test_stream_that_finishes_a_replaced_topic_gets_no_redacted_value(store, lagging, change):
     reader = skipping(store, maxOffsetsPerTrigger=1, **{"eventTimeOrder": "_timestamp"} if change == "backlog" else {})
@@ -264,6 +270,7 @@ def test_redaction_hides_no_overwritten_row_from_a_lagging_stream(store, lagging
     assert remaining(skipping(store), lagging) == [5, 7, 9]
 
 
+@pytest.mark.slow
 def test_lagging_stream_passes_a_redaction_between_two_corrections(store, lagging):
     store.overwrite_topic("t", [{"id": 1}, {"id": 2}], "id IN (1, 2)")
     redact(store, "id = 3")

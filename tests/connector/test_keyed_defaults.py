@@ -85,6 +85,7 @@ def test_rows_include_those_of_a_base(store):
     assert read_both_ways(store, topic="t") == (["id", "name"], CURRENT)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [{"latestByKey": False}, {"startingOffsets": "earliest"}, {"startingOffsets": '{"t":{"0":-2,"1":-2}}'}],
@@ -128,6 +129,7 @@ def test_assigned_partitions_have_their_current_rows(store):
     assert sorted(by_partition[0] + by_partition[1]) == CURRENT
 
 
+@pytest.mark.slow
 def test_version_and_ending_time_give_the_table_of_that_time(store):
     topic = store.create_topic("t", schema={"id": int, "name": str})
     topic.push({"id": 1, "name": "old"})
@@ -157,6 +159,7 @@ def test_compacted_topic_without_a_schema_stays_a_log(store):
     assert len(advance(reader, reader.initialOffset())[1]) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 @pytest.mark.parametrize("selection", [{"subscribe": "t,u"}, {"subscribePattern": "t|u"}], ids=str)
 def test_several_topics_must_choose(store, selection):

@@ -31,6 +31,8 @@ def log(store, topic="t"):
     return store.topic(topic).read().read_all().to_pylist()
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @from_rows_and_files
 def test_the_sink_creates_a_keyed_topic_and_agrees_with_other_writers(store, task):
     micro_batch(sink(store, key="NAME, id", partitions=5), {task: users(*range(20), name="a,b")})

@@ -176,6 +176,7 @@ def test_record_keys_and_null_values_without_a_schema(store):
     assert table(store, columns="value", failOnDataLoss=False) == [{"value": b"3"}]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "options",
     [{}, {"failOnDataLoss": False}, {"where": "partition = 0"}, {"assign": '{"t": [0]}'}, {"assign": '{"t": [1]}'}],
@@ -302,6 +303,7 @@ def test_a_copy_without_a_declared_key_is_read_with_a_warning(store, caplog):
     assert [each.levelname for each in caplog.records] == ["WARNING"]
 
 
+@pytest.mark.slow
 def test_an_ending_broker_time_is_awaited_and_selects_whole_commits(store):
     topic = users(store, partitions=2)
     push(topic, "old", [1, 2])

@@ -57,6 +57,7 @@ def flat(tasks):
     return [row for task in tasks for row in task]
 
 
+@pytest.mark.sampled(2, fast=1)
 @pytest.mark.parametrize("split", [{}, pytest.param({"minPartitions": 7}, marks=slow)])
 @pytest.mark.parametrize(
     ("settings", "options"),
@@ -81,6 +82,8 @@ def test_every_query_has_the_tasks_of_the_plain_source_at_the_first_use(store, s
             assert flat(tasks_of(frame.ask("scan", filters=filters, cores=1).attachment)) == flat(wanted)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("options", [{}, pytest.param({"minPartitions": "7"}, marks=slow)])
 @pytest.mark.parametrize("key", [None, "id"])
 def test_maintenance_changes_neither_the_tasks_of_a_table_nor_its_order(store, key, options):
@@ -98,6 +101,8 @@ def test_maintenance_changes_neither_the_tasks_of_a_table_nor_its_order(store, k
     assert list(map(flat, queries(cores=2))) == list(map(flat, expected))
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("before", ["write", "write snapshot", "write move_base"])
 @pytest.mark.parametrize("option", ["latestByKey", "readChangeFeed"])
 def test_a_reused_plan_reports_that_its_table_was_emptied(store, before, option):

@@ -27,6 +27,7 @@ def size_of(waiting: Mapping[int, Sequence[tuple[int, int]]], taken: Mapping[int
     return total
 
 
+@pytest.mark.slow
 @given(st.integers(1, 10**9), waits, st.integers(0, 100))
 def test_byte_limit_holds_unless_a_single_row_is_larger(
     limit: int, waiting: dict[int, list[tuple[int, int]]], turn: int

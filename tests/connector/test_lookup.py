@@ -54,6 +54,7 @@ def numbers_in(data_type):
     return [number for number, unit in units.items() if unit.denominator == 1 and abs(unit) < 10**data_type.precision]
 
 
+@pytest.mark.sampled(fast=1)
 @pytest.mark.embedded
 @pytest.mark.parametrize("key_type", NUMBER_TYPES, ids=str)
 def test_numbers_of_any_type_match_by_exact_value(store, key_type):

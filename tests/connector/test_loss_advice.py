@@ -83,6 +83,7 @@ def test_filter_passes_a_deleted_record_that_the_replaced_topic_still_has(store,
     assert job.written == [1, 2, 4, 5]
 
 
+@pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize("has_skipped_before", [False, True])
 def test_query_that_skips_corrections_gets_the_neighbours_of_an_erased_record(store, job, has_skipped_before):
     if has_skipped_before:
@@ -93,6 +94,7 @@ def test_query_that_skips_corrections_gets_the_neighbours_of_an_erased_record(st
     assert job.written == [1, 2, 4, 5]
 
 
+@pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize(
     ("skips", "outcome", "written"), [(True, "skips", [1, 5]), (False, "repeats", [1, 1, 2, 4, 5])]
 )

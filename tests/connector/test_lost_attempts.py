@@ -72,6 +72,7 @@ def test_maintenance_removes_the_files_of_a_killed_driver_once_its_micro_batch_i
     assert count_left(store) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_redacted_value_is_in_no_file_of_a_speculative_attempt(store):
     writer = sink(store, compression="none").writer(SCHEMA, False)

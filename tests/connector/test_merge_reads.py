@@ -23,6 +23,7 @@ def numbers(store, count, **settings):
     return topic
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", [["id"], ["region", "id"], None])
 def test_rows_are_those_with_the_keys_at_the_read_point(store, key):
     generator = random.Random(1)
@@ -47,6 +48,8 @@ def test_rows_are_those_with_the_keys_at_the_read_point(store, key):
     assert methods == ({"lookup", "filter"} if key else {"filter"})
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.embedded
 @pytest.mark.parametrize(
     "values",
@@ -80,6 +83,7 @@ def test_filter_skips_the_files_without_the_keys(store):
     assert sorted((block.start, block.end) for task in tasks for block in task.value) == [(0, 100), (400, 500)]
 
 
+@pytest.mark.slow
 def test_only_repeated_merges_build_a_copy(store):
     topic = numbers(store, 2000, partitions=2)
     keys = {"id": range(0, 2000, 10)}
@@ -112,6 +116,7 @@ def test_beyond_a_limit_the_driver_reads_no_rows(store, monkeypatch, limit, valu
         assert Merge(store).read({"id": range(10)}) == ("filter", [{"id": number} for number in range(10)])
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_first_merge_looks_up_few_keys_of_a_large_table(store):
     numbers(store, 120_000).push_table(pa.table({"id": range(120_000)}))

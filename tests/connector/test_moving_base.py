@@ -47,7 +47,7 @@ def applied(rows):
     return {key: row["n"] for key, row in {row["id"]: row for row in rows}.items() if not row.get("deleted")}
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.sampled(4, fast=1)
 @pytest.mark.parametrize("before_move", [0, 1, 5])
 @pytest.mark.parametrize("options", SPLITS, ids=str)
 def test_tasks_continue_in_the_new_base(store, topic, options, before_move):
@@ -70,6 +70,7 @@ def options(request, backend):
     return ({"minPartitions": 2} if backend == "shared" else {}) | request.param
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("check_bytes", [0, 1 << 20])
 def test_a_dropped_delete_of_a_returned_row_is_data_loss(store, topic, monkeypatch, options, check_bytes):
     monkeypatch.setattr(planning, "_CHECKED_BYTES", check_bytes)
@@ -78,6 +79,7 @@ def test_a_dropped_delete_of_a_returned_row_is_data_loss(store, topic, monkeypat
         first_batch(store, 1, **options)
 
 
+@pytest.mark.slow
 def test_accepting_the_loss_keeps_every_current_row(store, topic, caplog, options):
     topic.delete_many(range(10))
     found = applied(first_batch(store, 1, failOnDataLoss=False, **options))

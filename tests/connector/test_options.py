@@ -320,6 +320,7 @@ def refused(parse: Callable[[dict[str, str]], object], given: dict[str, str], op
     assert len(str(caught.value)) < 700
 
 
+@pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize("value", _ODD, ids=lambda value: value[:24])
 def test_invalid_number_error_names_the_option(value: str) -> None:
     for option in (*_COUNTS, *_TRUTHS, *_TIMES, "metadata", "startingOffsetsByTimestampStrategy"):
@@ -349,6 +350,7 @@ def test_out_of_range_time_error_names_the_option(text: str) -> None:
         refused(parse_source, BASE | {option: text}, option)
 
 
+@pytest.mark.slow
 def test_the_first_look_up_imports_neither_pandas_nor_the_engine() -> None:
     """Spark imports every pyspark_* package whenever any data source is looked up."""
     code = (

@@ -39,6 +39,7 @@ def truncate(store):
 with_and_without_key = pytest.mark.parametrize("key", ["id", None])
 
 
+@pytest.mark.slow
 @with_and_without_key
 def test_a_repeated_overwrite_is_skipped_unless_its_topic_is_gone(store, key):
     def overwrite(version):
@@ -124,6 +125,7 @@ def write_complete_result(store, values, batch, task=0):
     writer().commit(messages, batch)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("task", [0, LATE_TASK], ids=["rows", "files"])
 def test_complete_mode_replaces_a_table_without_a_key_once(store, task):

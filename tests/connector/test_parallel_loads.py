@@ -13,6 +13,7 @@ from tests.support.readers import location_option
 from tests.support.writers import run_task
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("dynamic", [False, True])
 @pytest.mark.parametrize("threads", [1, pytest.param(4, marks=pytest.mark.slow)])
 def test_loads_of_different_days_all_succeed(store, dynamic, threads):

@@ -34,6 +34,7 @@ def transform(*column, name="identity"):
     return {"name": name, "column": column, "text": f"{name}({'.'.join(column)})"}
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("key", ["id", None])
 @pytest.mark.parametrize("task", [0, LATE_TASK])
 @pytest.mark.slow
@@ -49,6 +50,7 @@ def test_a_dynamic_overwrite_replaces_only_the_values_that_it_writes(store, key,
     assert load(wider, mergeSchema=True) == [(1, 1, None), (2, None, None), (4, 2, "a"), (5, 3, "b")]
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_save_refuses_the_sessions_dynamic_mode_until_an_option_chooses(store):
     def load(**options):
@@ -141,6 +143,7 @@ def backfill(where, new_rows=ROW, **options):
     save(sink(where, partitionOverwriteMode="dynamic", **options), new_rows, overwrite=True)
 
 
+@pytest.mark.sampled(fast=1)
 @pytest.mark.embedded
 @pytest.mark.parametrize("exists", [False, True])
 @pytest.mark.parametrize("write", ["append", "overwrite", "stream"])
@@ -158,6 +161,7 @@ def test_table_keeps_the_partition_columns_of_a_write(store, exists, write):
     assert rows(store) == [(1, 1), (8, 2)]
 
 
+@pytest.mark.slow
 def test_parallel_backfills_name_the_columns_of_a_table_that_declares_none(store):
     create(store, "")
     source = sink(store, partitionedBy="n", partitionOverwriteMode="dynamic")

@@ -19,6 +19,7 @@ def read(stream, used=None):
     return rows(pickle.loads(pickle.dumps(answer.attachment)), tasks)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     "options",
     [

@@ -109,6 +109,7 @@ def push_compacted(store: jjq.Store) -> None:
     assert "sealed" in kinds
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("push", [push_by_segments, push_by_messages, push_singly])
 @pytest.mark.embedded
 @pytest.mark.slow
@@ -132,6 +133,7 @@ def test_compacted_segments_are_skipped_by_batch_statistics(store: jjq.Store) ->
     assert set(number(100, 4200)) <= set(found)
 
 
+@pytest.mark.slow
 def test_batches_inside_a_sealed_segment_are_skipped(store: jjq.Store) -> None:
     topic = store.create_topic("t", timestamps="producer")
     count = 120_000

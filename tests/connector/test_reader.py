@@ -20,6 +20,7 @@ ROOT = Path(__file__).parents[2]
 # --- ranges of a batch
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize(
     ("options", "expected"),
     [

@@ -83,6 +83,7 @@ def numbered(store, count, **settings):
     return topic
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sweep_rows", [7, 1000])
 def test_batches_that_end_after_any_row_give_each_row_once(store, monkeypatch, sweep_rows):
     monkeypatch.setattr(source_module, "SWEEP_ROWS", sweep_rows)
@@ -115,6 +116,8 @@ def test_task_reads_its_share_of_old_and_added_partitions(store):
     assert sorted(row["partition"] for row in query.catch_up()) == [0, 2]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("happens", [losses.expire, losses.empty, losses.delete, losses.recreate])
 def test_loss_during_a_batch_follows_the_policy(store, happens):
     losses.fill(store)

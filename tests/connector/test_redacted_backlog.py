@@ -31,6 +31,7 @@ def open_stream(store):
     return opened
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("column", ["at", "event.at"])
 def test_erased_time_of_an_unread_record_is_a_loss(store, open_stream, caplog, column):
     reader = open_stream(eventTimeOrder=column)
@@ -46,6 +47,7 @@ def test_erased_time_of_an_unread_record_is_a_loss(store, open_stream, caplog, c
     assert (ids([first, *rest]), len(caplog.records)) == ([n for n in EVERY_ID if n != 50], 1)
 
 
+@pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize(
     ("earlier", "where", "column"), [(50, "id = 50", "event"), (50, "id = 3", "at"), (2, "id IN (3, 60)", "at")]
 )
@@ -70,6 +72,7 @@ def test_erased_event_time_raises_data_loss_through_a_broker(store, open_stream,
     assert ids(replay(open_stream(broker))) == EVERY_ID
 
 
+@pytest.mark.slow
 def test_task_reports_a_redaction_after_the_last_range_was_planned(store, open_stream):
     reader = open_stream(maxOffsetsPerTrigger="40")
     start, _ = advance(reader, reader.initialOffset())
@@ -80,6 +83,7 @@ def test_task_reports_a_redaction_after_the_last_range_was_planned(store, open_s
         rows(reader, tasks)
 
 
+@pytest.mark.slow
 def test_redaction_that_began_before_the_backlog_is_a_loss(store, open_stream):
     steps = store.backend.redact("t", "id IN (3, 50)", ["at"], False)
     next(step for step in steps if step.records)

@@ -52,6 +52,7 @@ def test_the_last_batch_is_a_repeat_only_with_the_same_source_offsets(store, tmp
     assert ids(store) == [1, 3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("copied", [[], [1]])
 def test_a_copied_checkpoint_takes_no_rows_from_the_original(store, copied):
     store.create_topic("second", schema={"id": int})
@@ -102,6 +103,7 @@ def test_a_batch_recorded_without_topic_ids_is_compared_by_time(store):
     assert ids(store) == [1]
 
 
+@pytest.mark.slow
 def test_in_foreach_batch_only_sparks_own_numbers_must_be_the_last(store):
     def write(writer, number, batch, run=None):
         known = {identity.QUERY_ID: "q", identity.BATCH_ID: str(batch), identity.RUN_ID: str(run or uuid.uuid4())}

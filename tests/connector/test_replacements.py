@@ -63,6 +63,7 @@ def test_options_and_statements_that_do_not_fit_are_refused(store, topic):
             call()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", [None, "id"])
 def test_scans_of_one_query_see_one_version_whenever_swaps_come(store, key):
     store.create_topic("t", schema={"id": int}, key=key, sync="none").push({"id": 0})
@@ -79,6 +80,7 @@ def test_scans_of_one_query_see_one_version_whenever_swaps_come(store, key):
     assert [row.name for row in store.context.catalog.topics()] == ["t"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [{}, {"maxOffsetsPerTrigger": 1, "subscriber": "s"}, {"maxOffsetsPerTrigger": 1, "eventTimeOrder": "_timestamp"}],
@@ -116,6 +118,7 @@ def test_stream_without_the_option_stops_and_continues_with_it(store, topic):
     assert (found, drain(skipping(store), at)[1]) == ([3, 4], [5])
 
 
+@pytest.mark.slow
 def test_available_now_and_older_sparks_finish_several_replaced_topics(store, topic):
     at, _ = drain(skipping(store))
     for n in (3, 4):
@@ -162,6 +165,7 @@ def test_overwrite_of_an_empty_table_counts_as_an_append(store):
     assert drain(reader, at)[1] == [1]
 
 
+@pytest.mark.slow
 def test_stream_gets_a_new_day_that_is_loaded_with_timestamps(store, topic):
     push(store, 4)
     at, _ = drain(reader := skipping(store, subscriber="s", maxOffsetsPerTrigger=1))
@@ -172,6 +176,7 @@ def test_stream_gets_a_new_day_that_is_loaded_with_timestamps(store, topic):
     assert drain(reader, at)[1] == [5, 6, 7]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("had_option", [False, True])
 def test_stream_gets_new_rows_with_old_timestamps(store, topic, had_option):
     time = moment()
@@ -183,6 +188,7 @@ def test_stream_gets_new_rows_with_old_timestamps(store, topic, had_option):
     assert drain(skipping(store), at)[1] == [5, 6]
 
 
+@pytest.mark.slow
 def test_stream_gets_reverted_appends_unless_it_started_later(store, topic):
     at, _ = drain(reader := skipping(store))
     replace(store, 0)
@@ -199,6 +205,8 @@ def test_stream_gets_reverted_appends_unless_it_started_later(store, topic):
         drain(skipping(store), at)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("options", [{"subscriber": "s"}, {"maxOffsetsPerTrigger": 1}], ids=str)
 def test_stream_gets_each_appended_row_once_across_reverts(store, topic, options):
     rng, appended = random.Random(1), [1, 2]

@@ -47,10 +47,10 @@ def written(store, topic="out"):
     return sorted(store.topic(topic).read().read_all()["n"].to_pylist())
 
 
+@pytest.mark.sampled(3, fast=2)
 @pytest.mark.parametrize("is_legacy", [False, True])
 @pytest.mark.parametrize("keeps_checkpoint", [False, True])
 @pytest.mark.parametrize("steps", range(1, len(STEPS) + 1))
-@pytest.mark.sampled(8, fast=2)
 def test_each_row_is_written_once_after_a_kill_at_any_step(store, start, steps, keeps_checkpoint, is_legacy):
     sources = [{"topic": "t"}, {"topic": "u"}]
     for first in (0, 4):  # the writer's first query, and then one that resumes it
@@ -104,6 +104,7 @@ def test_change_feed_resumes_with_the_rows_before_each_change(store, start):
     assert changes == [("insert", 0), *updates]
 
 
+@pytest.mark.slow
 def test_backlog_in_event_time_order_resumes_at_its_time(store, start):
     rows = [{"n": day, "at": datetime(2026, 1, day, tzinfo=UTC)} for day in (3, 1, 4, 2)]
     store.create_topic("days", schema={"n": int, "at": datetime}).push_many(rows)
@@ -145,6 +146,7 @@ def test_only_the_first_of_two_queries_commits(store, start, winner):
     assert written(store) == [0, 1, 2]
 
 
+@pytest.mark.sampled(3, fast=1)
 @pytest.mark.parametrize(
     ("sources", "options", "error"),
     [
@@ -248,6 +250,7 @@ def test_offsets_of_another_format_are_stored_as_they_are(store, start, log_entr
     assert writer.query.sources == []
 
 
+@pytest.mark.slow
 def test_maintenance_keeps_the_pending_files_of_a_resumed_query_and_of_a_copy(store, start, tmp_path):
     store.create_topic("trial", schema={"n": int})
     old = start().finish()
@@ -263,6 +266,7 @@ def test_maintenance_keeps_the_pending_files_of_a_resumed_query_and_of_a_copy(st
     assert written(store, "trial") == [0, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_rebuilt_catalog_has_the_offsets_of_the_query_that_won_a_race(store, start, monkeypatch):
     push(store, 0)

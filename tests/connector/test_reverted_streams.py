@@ -20,6 +20,7 @@ MISTAKES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mistake", MISTAKES)
 def test_stream_without_a_key_continues_with_the_option_and_its_checkpoint(store, topic, mistake):
     checkpoint, ids = drain(plain(store))
@@ -46,6 +47,7 @@ def test_stream_that_has_caught_up_needs_no_replaced_topic(store, topic):
     assert drain(skipping(store), checkpoint)[1] == [3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("batch_rows", [1, 10])
 @pytest.mark.parametrize("mistake", ["overwrite", "delete"])
 def test_unread_records_come_from_the_copy_if_the_replaced_topics_are_gone(store, topic, mistake, batch_rows):
@@ -72,6 +74,8 @@ def revert_with_unread_records(store):
     return checkpoint
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize("batch_rows", [1, 10])
 @pytest.mark.parametrize(("deleted_ids", "expected"), [([1], [3, 4, 5, 6, 7]), ([1, 6], [3, 4, 5, 7])], ids=str)
 def test_unread_records_come_from_a_corrected_copy(store, topic, deleted_ids, expected, batch_rows):
@@ -94,6 +98,7 @@ def test_position_among_the_deleted_rows_of_a_copy_is_reported(store, topic):
         drain(skipping(store), checkpoint)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", ["trim", "append to the mistake"])
 def test_unread_records_that_the_copy_lacks_are_reported(store, topic, loss):
     checkpoint, _ = drain(plain(store))
@@ -109,6 +114,7 @@ def test_unread_records_that_the_copy_lacks_are_reported(store, topic, loss):
         drain(skipping(store), checkpoint)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{"latestByKey": False}, {"readChangeFeed": True}], ids=["records", "feed"])
 def test_keyed_stream_needs_a_new_checkpoint_and_target(store, options):
     store.create_topic("t", schema={"id": int}, key="id").push_many([{"id": 1}, {"id": 2}])

@@ -26,6 +26,7 @@ def test_an_updated_rows_object_outlives_its_first_record(store, task):
         assert file.read() == b"photo"
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("key", ["id", None])
 @pytest.mark.slow
 def test_an_overwrite_of_rows_with_objects_needs_rows_from_elsewhere(store, key):

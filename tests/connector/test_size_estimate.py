@@ -71,6 +71,7 @@ def test_statistics_rule_out_files(store):
     assert estimate(store, call("<", "id", literal("long", "0")), columns=["id"]) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_a_few_long_values_are_found(store):
     topic, short, long = store.create_topic("t", schema=USERS), ["x"] * ROWS, ["y" * 100_000] * 10
@@ -79,6 +80,7 @@ def test_a_few_long_values_are_found(store):
     assert estimate(store) == pytest.approx(spark_bytes(short + long), rel=0.3)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("eager_snapshots")
 def test_a_keyed_table_is_measured_by_its_current_rows(store):
     topic = store.create_topic("t", schema=USERS, key="id", history="1 day")

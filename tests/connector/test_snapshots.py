@@ -53,8 +53,9 @@ def spans(store, **options):
     return [span for task in plan(store, **options)[1] for part in task.scan_tasks for span in part.rows.spans]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("settings", [{}, {"sequence_by": "n"}], ids=str)
-@pytest.mark.sampled(2)
 def test_splits_and_filters_never_uncover_an_older_row(store, settings):
     change(topic := create(store, partitions=2, **settings), 300)
     maintain(store)
@@ -85,6 +86,7 @@ def test_a_large_partition_is_split_and_pruned(store, monkeypatch):
     assert [row["n"] for row in rows(*plan_by_size(store))] == list(range(360, 400))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("changed", "tasks"), [(80, 3), (400, 1)])
 def test_a_longer_tail_is_read_by_fewer_tasks(store, monkeypatch, changed, tasks):
     topic = create(store)
@@ -110,6 +112,7 @@ def test_a_task_gets_the_same_rows_after_its_snapshot_is_replaced(store):
     assert rows(*planned) == expected
 
 
+@pytest.mark.slow
 def test_a_filter_on_the_whole_key_is_a_lookup(store):
     change(topic := create(store, key=["day", "id"], partitions=8), 400)
     expected = [row for row in scanned(topic, METADATA) if row["day"] == "é" and row["id"] in (1, 2, 3)]
@@ -132,6 +135,7 @@ def with_base(store, **settings):
     return topic
 
 
+@pytest.mark.slow
 def test_a_stream_from_the_beginning_gets_the_base_first_whatever_its_limit(store):
     topic = with_base(store, partitions=2)
     base = topic.table(metadata=METADATA, columns=topic.schema.names).to_pylist()
@@ -144,6 +148,7 @@ def test_a_stream_from_the_beginning_gets_the_base_first_whatever_its_limit(stor
     assert sorted(rows, key=position) == topic.read(metadata=METADATA).read_all().to_pylist()
 
 
+@pytest.mark.slow
 def test_a_stream_that_would_miss_a_delete_stops(store):
     topic = with_base(store)
     reader = stream(store, startingOffsets="earliest", latestByKey=False)
@@ -161,6 +166,7 @@ def test_a_stream_that_would_miss_a_delete_stops(store):
         table(store, endingTimestamp="-1 hour")
 
 
+@pytest.mark.slow
 def test_a_first_micro_batch_survives_a_move_of_the_base_unless_an_option_splits_it(store, monkeypatch):
     def planned(**options):
         reader = stream(store, startingOffsets="earliest", latestByKey=False, **options)

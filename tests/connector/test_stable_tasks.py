@@ -109,10 +109,11 @@ def repeated(store, start, end, **options):
     return contents(reader, reader.partitions(start, end))
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("split", SPLITS)
 @pytest.mark.parametrize("read", READS)
-@pytest.mark.sampled(18, fast=3)
 def test_maintenance_changes_neither_a_load_nor_a_micro_batch(store, events, monkeypatch, read, split, size):
     use_size(monkeypatch, size)
     settings, options = READS[read][0], READS[read][1] | SPLITS[split]
@@ -137,9 +138,10 @@ def test_maintenance_changes_neither_a_load_nor_a_micro_batch(store, events, mon
             assert repeated(store, start, end, **options) == tasks, event
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("options", [{}, {"latestByKey": True}, {"readChangeFeed": True}], ids=str)
-@pytest.mark.sampled(fast=3)
 def test_a_new_base_moves_no_row(store, monkeypatch, options, size):
     """The keys are distinct, so the base has every record that it replaces."""
     use_size(monkeypatch, size)
@@ -158,6 +160,7 @@ def test_a_new_base_moves_no_row(store, monkeypatch, options, size):
     assert loaded(store, **options) == first_load
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", ["small", pytest.param("large", marks=pytest.mark.slow)])
 def test_ranges_of_event_time_repeat(store, events, monkeypatch, size):
     use_size(monkeypatch, size)

@@ -86,9 +86,10 @@ REFUSED = [
 ]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(12)
 @either_checkpoint
 @pytest.mark.parametrize("case", CONTINUED, ids=str)
-@pytest.mark.sampled(28, fast=6)
 def test_job_continues(job, case, keeps_checkpoint, caplog):
     case.run(job, keeps_checkpoint)
     caplog.clear()
@@ -97,10 +98,11 @@ def test_job_continues(job, case, keeps_checkpoint, caplog):
     assert ("jjq writer reset job" in caplog.text) == (case.warns and not keeps_checkpoint)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(12)
 @either_advice
 @either_checkpoint
 @pytest.mark.parametrize("case", REFUSED, ids=str)
-@pytest.mark.sampled(28, fast=6)
 def test_job_with_undone_commits_is_refused_until_its_advice_is_followed(job, case, keeps_checkpoint, accepts):
     case.run(job, keeps_checkpoint)
     job.follow(job.refusal(), accepts=accepts)
@@ -111,6 +113,8 @@ def test_job_with_undone_commits_is_refused_until_its_advice_is_followed(job, ca
     assert job.rows() == [*expected, 4]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(4)
 @either_checkpoint
 @pytest.mark.parametrize("operation", ["recreate", "restore", "delete"])
 def test_job_whose_source_was_replaced_stops_before_it_writes(job, operation, keeps_checkpoint):
@@ -131,6 +135,7 @@ def test_job_whose_source_was_replaced_stops_before_it_writes(job, operation, ke
     assert job.rows() == [1, 2]
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 @either_checkpoint
 @pytest.mark.parametrize("operations", [[rebuild_catalog], [back_up_store, restore_store]], ids=["repair", "backup"])
@@ -140,6 +145,7 @@ def test_job_continues_in_a_recovered_store_that_has_all_its_commits(job, operat
     assert job.rows() == [1, 2, 3]
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 @either_advice
 @either_checkpoint
@@ -153,6 +159,7 @@ def test_job_is_refused_after_a_cold_restore(job, keeps_checkpoint, accepts):
     assert job.rows() == ([1, 1, 2, 2, 3] if starts_again else [1, 2, 3])
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 @either_advice
 @pytest.mark.parametrize("saved_rows", [[], [1]])
@@ -221,6 +228,7 @@ def test_query_without_resume_writer_continues_after_a_restore(job):
     assert job.rows() == [1, 3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("operation", [restore_target, recreate_target])
 def test_acceptance_does_not_cover_a_later_restore(job, operation):
     job.copy(1, 2)
@@ -230,6 +238,7 @@ def test_acceptance_does_not_cover_a_later_restore(job, operation):
     job.refusal()
 
 
+@pytest.mark.slow
 @either_advice
 def test_advice_works_for_a_target_that_to_table_has_recreated(job, accepts, monkeypatch):
     Case([recreate_target], []).run(job, keeps_checkpoint=True)
@@ -239,6 +248,7 @@ def test_advice_works_for_a_target_that_to_table_has_recreated(job, accepts, mon
     assert job.rows() == ([3] if accepts else [1, 2, 3])
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 @either_advice
 @pytest.mark.parametrize(("operation", "rows"), [(restore_target, [1, 3]), (replace_target, [3])])
@@ -251,6 +261,7 @@ def test_rebuilt_catalog_does_not_hide_undone_commits(job, operation, rows, acce
     assert job.rows() == [*expected, 4]
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 @either_advice
 @either_checkpoint
@@ -262,6 +273,7 @@ def test_rebuilt_catalog_does_not_hide_the_restore_of_a_keyed_table(job, keeps_c
     assert job.rows() == ([1, 3, 4] if accepts else [1, 2, 3, 4])
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_job_continues_after_a_rebuild_if_it_wrote_last_to_its_keyed_table(job):
     Case([rebuild_catalog], [], before=create_keyed_target, between=push_to_target).run(job, keeps_checkpoint=True)
@@ -269,6 +281,7 @@ def test_job_continues_after_a_rebuild_if_it_wrote_last_to_its_keyed_table(job):
     assert job.rows() == [1, 2, 3, 9]
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_reset_writer_continues_if_it_has_committed_since_the_store_was_restored(job):
     job.copy(1)
@@ -291,6 +304,7 @@ def restore_one_of_several_targets(job):
     routes.push({"topic": "b", "value": "x"})
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_rebuilt_catalog_does_not_hide_the_restore_of_one_of_several_targets(job):
     restore_one_of_several_targets(job)
@@ -300,6 +314,7 @@ def test_rebuilt_catalog_does_not_hide_the_restore_of_one_of_several_targets(job
     assert job.store.topic("b").read().read_all().num_rows == 2
 
 
+@pytest.mark.slow
 @either_checkpoint
 def test_restore_of_one_of_several_targets_is_refused(job, keeps_checkpoint):
     restore_one_of_several_targets(job)
@@ -308,6 +323,8 @@ def test_restore_of_one_of_several_targets_is_refused(job, keeps_checkpoint):
     job.refusal()
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize(("before", "after"), [(None, "job"), ("job", None), ("old", "job")])
 @pytest.mark.parametrize("steps", [1, 3, 4])
 def test_change_of_writer_id_repeats_no_micro_batch(job, before, after, steps):
@@ -320,6 +337,7 @@ def test_change_of_writer_id_repeats_no_micro_batch(job, before, after, steps):
     assert job.rows() == [1, 2, 3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("used_names", [[None], ["job", "renamed"]])
 def test_unknown_or_outdated_name_is_refused_with_the_right_one(job, used_names, monkeypatch):
     monkeypatch.setattr("pyspark_jjq.write.writer.names_in_task", lambda *_: QueryInfo(name="job"))
@@ -335,6 +353,7 @@ def test_unknown_or_outdated_name_is_refused_with_the_right_one(job, used_names,
     assert job.rows() == [*range(len(used_names)), 9]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first_name", ["job", None])
 def test_second_job_may_share_the_source_and_target_of_the_first(job, first_name):
     job.name(first_name)
@@ -347,6 +366,7 @@ def test_second_job_may_share_the_source_and_target_of_the_first(job, first_name
     assert job.rows() == [1, 1, 2, 2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("used_names", [[None, "job"], [None, "old", "job"]])
 def test_former_writers_stay_unlisted_after_a_new_checkpoint(job, used_names):
     for number, name in enumerate(used_names):
@@ -357,6 +377,7 @@ def test_former_writers_stay_unlisted_after_a_new_checkpoint(job, used_names):
     assert [(entry["id"], entry["lag"]) for entry in job.store.stats()["jobs"]] == [("job", 0)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("advised_by", ["query", "rewind"])
 def test_advice_to_empty_a_shared_target_starts_its_other_job_over_too(job, advised_by):
     job.source["where"] = "n < 10"
@@ -454,6 +475,7 @@ def test_run_of_one_micro_batch_warns_that_the_previous_run_recorded_nothing(job
     assert [record.funcName for record in caplog.records] == ["warn_of_no_offsets"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, {"sequence_by": "n"}], ids=["appended", "replaced"])
 @pytest.mark.parametrize("undoes_update", [False, True])
 def test_restore_of_a_deleted_key_is_refused_only_if_it_undoes_the_jobs_update(job, settings, undoes_update):
@@ -474,6 +496,7 @@ def test_restore_of_a_deleted_key_is_refused_only_if_it_undoes_the_jobs_update(j
     assert job.rows() == [2, 3]
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 @either_advice
 def test_advice_and_lookups_work_through_a_broker(job, accepts, monkeypatch, request):

@@ -39,6 +39,7 @@ def test_stream_has_the_pushes_after_the_previous_version_and_no_commit_columns(
     assert readers.drain(reader, reader.initialOffset())[1] == [[{"id": 3}]]
 
 
+@pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize("is_latest", [False, True])
 def test_stream_waits_for_the_next_version(store, topic, start_job, is_latest):
     options = {"startingVersion": "latest" if is_latest else latest_version(store) + 1}
@@ -48,6 +49,7 @@ def test_stream_waits_for_the_next_version(store, topic, start_job, is_latest):
     assert copied_ids(store) == [3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pushes_first", [False, True], ids=["correction", "append"])
 @pytest.mark.parametrize("repeats", [False, True], ids=["once", "repeated"])
 def test_skipping_stream_starts_in_a_replaced_topic(store, topic, start_job, pushes_first, repeats):
@@ -64,6 +66,7 @@ def test_skipping_stream_starts_in_a_replaced_topic(store, topic, start_job, pus
     assert copied_ids(store) == ([3, 4, 5] if pushes_first else [4, 5])
 
 
+@pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize("pushes_first", [False, True], ids=["correction", "append"])
 def test_correction_stops_the_stream_until_it_is_skipped(store, topic, start_job, pushes_first):
     version = latest_version(store)
@@ -170,6 +173,7 @@ def test_batch_read_needs_the_feed(store, topic, version):
         readers.batch(store, startingVersion=version)
 
 
+@pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize("corrects", [False, True], ids=["appended", "corrected"])
 def test_checkpoint_before_the_version_is_refused_until_the_option_is_removed(store, topic, start_job, corrects):
     start_job(skipChangeCommits=True).finish()
@@ -187,6 +191,7 @@ def test_checkpoint_before_the_version_is_refused_until_the_option_is_removed(st
     assert copied_ids(store) == [*copied, 3, 4]
 
 
+@pytest.mark.slow
 def test_job_keeps_its_option_across_later_corrections(store, topic, start_job):
     options = {"startingVersion": latest_version(store) + 1, "skipChangeCommits": True}
     for number in (3, 4, 5):

@@ -56,6 +56,8 @@ def test_pattern_without_matches_has_the_kafka_schema(store: jjq.Store) -> None:
         source(store, subscribePattern="flights-.*", metadata="_offset").schema()
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("starting", ["earliest", "latest"])
 def test_a_topic_that_appears_is_read_from_its_earliest(store: jjq.Store, starting: str) -> None:
     store.create_topic("t1").push(b"before")
@@ -408,6 +410,7 @@ def test_any_limit_is_reported_to_spark(store: jjq.Store) -> None:
 # --- partitions that are added
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("restarted", [False, True])
 @pytest.mark.parametrize("starting", ["earliest", "latest"])
 @pytest.mark.slow

@@ -41,6 +41,7 @@ def row_count(store):
     return len(store.topic("t").read().read_all())
 
 
+@pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize("exists", [False, True])
 @pytest.mark.parametrize("name", ["DAY", "`day`"])
 def test_backfill_replaces_one_day_of_a_partitioned_stream(store, exists, name, caplog):
@@ -106,6 +107,7 @@ def backfill(store, rows, **options):
     save(sink(store, **options), rows, overwrite=True, is_dynamic=True, source="elsewhere")
 
 
+@pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize("is_reset", [False, True])
 @pytest.mark.parametrize("remedy", ["option", "property"])
 def test_backfill_is_refused_until_it_has_the_columns_of_a_changed_stream(store, remedy, is_reset):
@@ -127,6 +129,7 @@ def test_backfill_is_refused_until_it_has_the_columns_of_a_changed_stream(store,
     assert ids(store) == [2, 3, 4]
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_backfill_is_refused_if_the_stream_may_not_declare_its_columns(store, request):
     rows = region_rows((1, 1, "east"), (2, 2, "east"))
@@ -162,6 +165,7 @@ def test_declared_period_covers_the_column_of_a_stream(store):
     assert ids(store) == [1, 2]
 
 
+@pytest.mark.slow
 def test_batch_write_may_name_some_of_the_tables_columns(store, caplog):
     rows = region_rows((1, 1, "east"), (2, 2, "east"), (3, 2, "west"))
     micro_batch(sink(store, **partition_by("day", "region")), [rows])
@@ -176,6 +180,7 @@ def test_batch_write_may_name_some_of_the_tables_columns(store, caplog):
         backfill(store, rows, partitionedBy="day,id")
 
 
+@pytest.mark.sampled(fast=2)
 @pytest.mark.parametrize("restart", ["same checkpoint", "new checkpoint", "new writerId", "reset"])
 def test_partitioning_is_unknown_until_the_stream_restarts_registered(job, restart):
     job.name(None)

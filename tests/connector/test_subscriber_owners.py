@@ -58,6 +58,7 @@ def run_foreach_batch(job, topics, **options):
     query.log_offsets()
 
 
+@pytest.mark.sampled(5, fast=1)
 @pytest.mark.parametrize("knows_id", [True, False])
 @pytest.mark.parametrize("move", ["path", "host"])
 @pytest.mark.parametrize("next_topics", [["out"], ["rare"], []])
@@ -136,6 +137,7 @@ def test_trial_with_a_sink_does_not_take_the_subscriber_of_a_foreach_batch_job(j
     assert subscriber_offset(job) == 2
 
 
+@pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize("is_dropped", [True, False], ids=["dropped", "renamed"])
 @pytest.mark.parametrize("has_sink", [True, False])
 def test_subscriber_is_free_once_its_writers_table_is_dropped(job, is_dropped, has_sink):

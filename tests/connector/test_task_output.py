@@ -42,6 +42,7 @@ def test_a_directory_gets_one_file_per_partition(store, key):
     assert sorted(each for ids in found.values() for each in ids) == list(range(800))
 
 
+@pytest.mark.slow
 def test_rows_and_files_keep_task_order_and_a_replay_adds_nothing(store, monkeypatch):
     monkeypatch.setattr(task_output, "TASK_BYTES", 2000)
     tasks = [typed(0), typed(40, 1000), typed(1040), typed(1080), typed(1120, 1000)]
@@ -52,6 +53,7 @@ def test_rows_and_files_keep_task_order_and_a_replay_adds_nothing(store, monkeyp
     assert sorted(each for ids in found.values() for each in ids) == list(range(2120))
 
 
+@pytest.mark.slow
 def test_rows_go_to_the_same_partitions_from_messages_and_from_files(store):
     rows = pa.record_batch(
         {

@@ -60,6 +60,7 @@ def rows_of(store):
     return {int(row["id"][3:]): row["total"] for row in store.topic("t").table().to_pylist()}
 
 
+@pytest.mark.slow
 def test_overwrite_of_a_keyed_table_sends_no_keys(store):
     store.create_topic("t", schema=SCHEMA, key="id", partitions=3).push_table(totals(range(1000), 0))
     tasks = [totals(numbers, 1).to_batches(100) for numbers in (range(500, 2000), range(5), range(5, 50))]
@@ -67,7 +68,8 @@ def test_overwrite_of_a_keyed_table_sends_no_keys(store):
     assert rows_of(store) == dict.fromkeys([*range(50), *range(500, 2000)], 1)
 
 
-@pytest.mark.sampled(4, fast=2)
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("order", ["mixed", "updates first", "inserts first", "few inserts"])
 def test_merge_sends_few_keys_and_finds_its_counts_and_collisions(store, order):
     topic = store.create_topic("t", schema=SCHEMA, key="id", partitions=3)

@@ -65,6 +65,7 @@ def test_time_travel_works_through_a_broker(store, topic):
         broker.stop()
 
 
+@pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize("timestamps", ["broker", "producer"])
 @pytest.mark.parametrize("removal", ["trim", "retention", "empty"])
 def test_only_times_since_the_last_removal_are_complete(store, timestamps, removal):
@@ -111,6 +112,7 @@ def test_a_compacted_topic_reaches_back_to_its_base(store, timestamps):
         ids(store, early, column="value")
 
 
+@pytest.mark.slow
 def test_a_stream_keeps_its_recent_commits_and_one_for_each_older_minute(store, monkeypatch):
     """Simulates five minutes of commits. Row N was staged just before second N, and committed just after it."""
     monkeypatch.setattr(commit_times, "RECENT_COMMITS", 20)

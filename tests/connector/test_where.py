@@ -122,6 +122,8 @@ def test_a_range_that_cannot_hold_a_record_warns(
     assert len(caplog.records) == warnings
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "where",
     [

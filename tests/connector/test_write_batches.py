@@ -59,6 +59,7 @@ def test_a_replay_is_skipped_even_if_its_rows_differ(store, to):
     assert ids(store, "t") == [1, 2, 3]
 
 
+@pytest.mark.slow
 def test_a_repeat_is_skipped_after_its_topic_was_corrected_and_renamed(store, to):
     to("a")(Run().frame(1, 2), 0)
     draft = store.draft_topic("a", mode="overwrite")
@@ -146,6 +147,7 @@ SKIPPING = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", SKIPPING.values(), ids=list(SKIPPING))
 def test_a_write_in_the_place_of_another_is_not_dropped(store, to, text):
     program(text, write=to("t"))(stop=True)
@@ -176,6 +178,7 @@ def test_a_write_of_release_0_3_is_recognised_by_its_order(store, to):
     assert ids(store, "t") == [1, 2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topic", ["t" * 249, "t#ephemeral"], ids=["long", "ephemeral"])
 def test_any_topic_name_works(store, to, topic):
     for _ in range(2):

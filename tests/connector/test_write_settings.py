@@ -46,6 +46,7 @@ def test_to_table_leaves_the_settings_of_an_existing_table(store, origin):
     assert (config.retention_us, config.properties) == (None, ())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", [None, "id"])
 def test_history_has_the_user_metadata_of_each_write(store, key):
     session = {USER_METADATA: "session"}
@@ -71,6 +72,7 @@ def test_unstorable_user_metadata_is_refused_before_the_write(store, text):
     assert not store.topics()
 
 
+@pytest.mark.sampled(fast=1)
 @pytest.mark.embedded
 @pytest.mark.parametrize("kind", [FOLDED, t.VariantType(), t.StructType([t.StructField("first", FOLDED)])], ids=str)
 def test_new_key_on_an_inexact_column_is_refused_by_every_interface(store, kind):

@@ -35,6 +35,7 @@ def rewind(job, version):
     job.lose_checkpoint()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("operation", [revert_target, restore_last_commit])
 def test_rows_that_return_after_a_rewind_are_not_written_again(job, operation):
     Case([restore_target], []).run(job, keeps_checkpoint=True)
@@ -45,6 +46,7 @@ def test_rows_that_return_after_a_rewind_are_not_written_again(job, operation):
     assert job.rows() == [1, 2, 3]
 
 
+@pytest.mark.slow
 def test_rewind_to_the_result_of_an_earlier_restore_writes_its_rows_again(job):
     Case([restore_target], []).run(job, keeps_checkpoint=True)
     version = job.target.versions(1)[0].version
@@ -55,6 +57,7 @@ def test_rewind_to_the_result_of_an_earlier_restore_writes_its_rows_again(job):
     assert job.rows() == [1, 2, 3]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_random_restores_and_rewinds_leave_each_row_once(job, seed):
@@ -78,6 +81,7 @@ def test_random_restores_and_rewinds_leave_each_row_once(job, seed):
         assert job.rows() == list(range(number + 1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, {"sequence_by": "n"}], ids=["appended", "replaced"])
 def test_rewind_of_a_keyed_table_refuses_versions_with_other_rows(job, settings):
     schema = {"id": int, "n": int}
@@ -96,6 +100,7 @@ def test_rewind_of_a_keyed_table_refuses_versions_with_other_rows(job, settings)
     assert job.rows() == [3]
 
 
+@pytest.mark.slow
 def test_rewind_tells_apart_versions_with_equally_many_rows(job):
     job.copy(1)
     delete_from_target(job)
@@ -108,6 +113,7 @@ def test_rewind_tells_apart_versions_with_equally_many_rows(job):
     assert job.rows() == [1, 2]
 
 
+@pytest.mark.slow
 def test_rewind_of_a_keyed_table_ignores_a_later_column(job):
     create_keyed_target(job)
     job.copy(1, 2)
@@ -118,6 +124,7 @@ def test_rewind_of_a_keyed_table_ignores_a_later_column(job):
     assert job.rows() == [1, 2]
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 @pytest.mark.parametrize("before", [nothing, create_keyed_target])
 def test_rewind_outlasts_a_rebuilt_catalog(job, before):
@@ -134,6 +141,7 @@ def short_memory(monkeypatch):
         monkeypatch.setattr(f"jjq.{module}.REMEMBERED_BATCHES", 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("before", [nothing, create_keyed_target])
 def test_rewind_reaches_beyond_the_batches_that_other_writers_remember(job, short_memory, before):
     before(job)
@@ -147,6 +155,7 @@ def test_rewind_reaches_beyond_the_batches_that_other_writers_remember(job, shor
     assert job.rows() == list(range(1, 9))
 
 
+@pytest.mark.slow
 def test_old_batches_without_a_version_are_forgotten(job, short_memory):
     job.source["where"] = "n < 2"
     job.copy(*range(1, 12))
@@ -172,6 +181,7 @@ def test_rewind_reaches_a_correction_whose_neighbours_have_left_the_list(job):
     assert job.rows() == list(range(1, 1400))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_legacy", [False, True])
 def test_rewind_before_the_first_commit_returns_to_the_jobs_first_start(job, is_legacy):
     job.store.create_topic("out", schema=SCHEMA).push({"n": 9})
@@ -187,6 +197,7 @@ def test_rewind_before_the_first_commit_returns_to_the_jobs_first_start(job, is_
     assert job.rows() == [1, 2, 9]
 
 
+@pytest.mark.slow
 def test_rewind_is_not_advised_if_an_older_release_has_forgotten_the_batch(job):
     job.copy(1, 2, 3)
     job.store.context.catalog.driver.run("trim_writer_batches", durable=False, writer_id="job", up_to=0)
@@ -257,6 +268,8 @@ def trim_source(job):
     job.store.topic("t").trim({0: 2})
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("before", [nothing, create_keyed_target])
 @pytest.mark.parametrize("removal", [trim_source, empty_source])
 def test_rewind_to_deleted_source_records_is_not_advised(job, before, removal):
@@ -271,6 +284,7 @@ def test_rewind_to_deleted_source_records_is_not_advised(job, before, removal):
     assert job.rows() == [1, 2, 3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("before", [nothing, create_keyed_target])
 def test_rewind_needs_no_source_records_before_its_version(job, before):
     Case([restore_target], [], before=before).run(job, keeps_checkpoint=True)
@@ -280,6 +294,7 @@ def test_rewind_needs_no_source_records_before_its_version(job, before):
     assert job.rows() == [1, 2, 3]
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_rewind_to_the_start_reads_the_sources_base_snapshot(job, eager_snapshots):
     job.store.delete_topic("t")
@@ -294,6 +309,7 @@ def test_rewind_to_the_start_reads_the_sources_base_snapshot(job, eager_snapshot
     assert job.rows() == [1, 2, 9]
 
 
+@pytest.mark.slow
 def test_query_that_skips_losses_can_rewind_to_deleted_records(job):
     job.source |= {"failOnDataLoss": "false", "subscriber": "progress"}
     Case([restore_target, trim_source], []).run(job, keeps_checkpoint=True)
@@ -302,6 +318,7 @@ def test_query_that_skips_losses_can_rewind_to_deleted_records(job):
     assert job.rows() == [1, 3]
 
 
+@pytest.mark.slow
 def test_rewind_reads_a_corrected_source_that_is_still_retained(job):
     job.source["skipChangeCommits"] = "true"
     job.copy(1, 2)
@@ -312,6 +329,7 @@ def test_rewind_reads_a_corrected_source_that_is_still_retained(job):
     assert job.rows() == [1, 2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_retained", [True, False])
 def test_rewind_of_a_feed_is_advised_only_if_it_can_repeat_a_correction(job, is_retained):
     job.source["readChangeFeed"] = "true"
@@ -332,6 +350,7 @@ def test_rewind_of_a_feed_is_advised_only_if_it_can_repeat_a_correction(job, is_
     assert job.rows() == [1, 1, 2, 3]  # the insert and the delete of 1
 
 
+@pytest.mark.slow
 def test_rewind_moves_the_jobs_subscriber_back(job, caplog):
     job.source["subscriber"] = "job"
     Case([restore_target], []).run(job, keeps_checkpoint=True)

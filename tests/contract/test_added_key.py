@@ -20,6 +20,7 @@ def state(store):
     return topic.id, topic.config, topic.read().read_all().to_pylist(), len(topic.versions())
 
 
+@pytest.mark.slow
 def test_key_keeps_rows_settings_and_metadata(store):
     settings = {"compression": "lz4", "comment": "parts", "properties": {"user.team": "depot"}}
     topic = store.create_topic("t", schema=STOCK.schema, partitions=3, **settings)
@@ -83,6 +84,7 @@ def test_unsuitable_key_is_named_and_changes_nothing(store, columns, key, named)
     assert not store.erase_replaced("t")  # no draft remains
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("repeat_offset", [None, 1, 99])
 def test_repeat_at_the_start_of_another_partition_is_refused_early(store, monkeypatch, repeat_offset):
     def read_small_batches(records, names, read=RecordScan.read):
@@ -181,6 +183,7 @@ def test_other_record_keys_are_warned_of(store, caplog):
     assert len(caplog.records) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "limit"), [("retention", "7 days"), ("retention_bytes", "1GB"), ("retention_segments", 3)]
 )
@@ -203,6 +206,7 @@ def test_restore_of_a_version_without_the_key_warns(store, caplog):
     assert [record.levelname for record in caplog.records] == ["WARNING"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("properties", "key", "warning_count"),
     [
@@ -229,6 +233,7 @@ def test_backend_alone_adds_no_key(store):
     assert not store.topic("t").key
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("writer", ["job", "job:table:t"])
 @pytest.mark.parametrize("correction_count", [0, 2])
 def test_repeated_batch_is_skipped_after_the_key_and_after_its_revert(store, writer, correction_count):
@@ -264,6 +269,7 @@ def test_paused_topic_stays_paused_after_an_overwrite_and_a_key(store):
     assert not store.revert_topic("t").paused
 
 
+@pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize("call", ["get", "delete"])
 def test_call_that_needs_a_key_advises_adding_one(store, call):
     topic = store.create_topic("t", schema=STOCK.schema)

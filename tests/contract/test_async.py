@@ -243,6 +243,8 @@ def test_a_second_consumer_is_refused_while_one_iterates(store: jjq.Store, topic
     asyncio.run(run())
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("end", "error"),
     [

@@ -54,6 +54,7 @@ def test_cancelled_poll_neither_loses_nor_commits_records(store, topic, steps):
     assert values(asyncio.run(main())) == [b"a", b"b", b"c", b"d"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["subscriber", "channel"])
 def test_handle_that_is_busy_in_a_thread_does_not_block_the_loop(store, topic, kind):
     handle = store.create_subscriber("letters") if kind == "subscriber" else store.channel("letters", "w", create=True)
@@ -110,6 +111,8 @@ def test_producer_defers_a_record(store):
     assert [name for name, _ in store.create_subscriber("jobs").peek().headers] == ["trace", "jjq-not-before"]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("is_awaited", [True, False])
 @pytest.mark.parametrize("is_first", [True, False])
 def test_empty_poll_after_a_cancelled_wait_has_seen_every_push(store, is_awaited, is_first):

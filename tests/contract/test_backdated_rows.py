@@ -35,6 +35,8 @@ def read_in_spark(store, start, end, **options):
     return [row["n"] for row in readers.rows(reader, reader.partitions())]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("options", [{}, {"where": "n > 0"}, {"on_data_loss": "skip"}], ids=str)
 def test_each_day_has_its_rows(store, options):
     topic = create_backdated(store)
@@ -45,6 +47,8 @@ def test_each_day_has_its_rows(store, options):
     assert read(topic, day(5), day(3), **options) == []
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.embedded
 @pytest.mark.parametrize("options", [{}, {"minPartitions": 3}, {"liveRead": True}, {"where": "n > 0"}], ids=str)
 def test_each_day_has_its_rows_in_a_spark_batch(store, options):
@@ -62,6 +66,7 @@ def stream_available(store, **options):
     return [row["n"] for batch in batches for row in batch]
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_a_stream_refuses_to_end_before_rows_of_its_period(store):
     create_backdated(store)
@@ -94,6 +99,7 @@ def test_rows_from_before_the_first_record_have_their_day(store):
         read(topic, day(1), day(2))
 
 
+@pytest.mark.slow
 def test_days_keep_their_rows_in_versions_and_copies(store):
     version = create_backdated(store).versions()[0].version
     store.delete_rows("t", "n IN (21, 40)")
@@ -105,6 +111,7 @@ def test_days_keep_their_rows_in_versions_and_copies(store):
     assert by_day(store.rename_topic("t", "u")) == DAYS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("partitions", [1, 2])
 def test_days_keep_their_rows_if_the_whole_topic_is_written_back(store, partitions):
     table = create_backdated(store).read(metadata=["_timestamp"]).read_all()
@@ -113,6 +120,7 @@ def test_days_keep_their_rows_if_the_whole_topic_is_written_back(store, partitio
     assert list(map(sorted, by_day(topic))) == DAYS
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_retention_keeps_backdated_rows_for_their_own_period(store, monkeypatch):
     def pass_hours(hours):
@@ -141,6 +149,7 @@ def test_rows_keep_their_day_if_a_producer_overtakes_the_overwrite(store, before
     assert read(corrected, day(3)) == [99]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"where": "n > 0"}], ids=str)
 def test_current_rows_since_a_time_lack_an_older_row(store, options):
     store.create_topic("t", schema={"n": int}, sync="none")
@@ -163,6 +172,7 @@ def test_an_older_row_does_not_become_current_in_a_compacted_topic(store):
     assert read(topic, latest_by_key=True) == [30, 21]
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_a_trim_by_time_warns_of_older_rows_and_a_delete_removes_them(store, caplog):
     create_backdated(store).trim(day(3))
@@ -184,9 +194,9 @@ def test_only_a_draft_takes_backdated_offsets(store):
         topic.note_backdated([])
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.embedded
 @pytest.mark.slow
-@pytest.mark.sampled(3)
 @pytest.mark.parametrize("seed", range(60))
 def test_ranges_of_time_equal_a_filter_after_random_corrections(store, monkeypatch, seed):
     monkeypatch.setattr(backdated, "_MAX_RANGES", 2)

@@ -30,6 +30,7 @@ def rows_of(topic):
     return topic.read().read_all().to_pylist()
 
 
+@pytest.mark.sampled(3, fast=1)
 @pytest.mark.parametrize("method", ["apush", "apush_many"])
 @pytest.mark.parametrize("kind", ["dict", "dataclass", "new column", "near the limit"])
 def test_row_that_is_reused_while_its_push_waits_is_stored_as_it_was(store, kind, method):
@@ -143,6 +144,8 @@ def test_pushes_keep_their_order_and_one_request_if_some_have_a_new_column(store
     assert topic.read(columns=list(rows[0])).read_all().select(list(rows[0])).to_pylist()[1:] == rows
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("shape", ["value", "row", "batch", "awaited"])
 def test_pushes_after_a_rename_fail_beside_pushes_under_the_new_name(store, shape):
     schema = None if shape == "value" else {"id": int}

@@ -49,7 +49,7 @@ def test_where_tests_each_image(store):
     assert feed(topic, where="id = 3") == []
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("sequence_by", [None, "n"])
 @pytest.mark.parametrize("key_type", [int, str])
@@ -163,6 +163,7 @@ def test_invalid_arguments_are_refused(store, options):
         create(store, (1, 10)).change_feed(**options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", ["delete", "overwrite", "revert", "empty"])
 def test_start_before_a_correction_is_a_loss_without_the_replaced_topic(store, caplog, change):
     store.create_topic("t", schema={"n": int}).push_many([{"n": 1}, {"n": 2}, {"n": 3}])

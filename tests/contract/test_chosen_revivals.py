@@ -62,6 +62,7 @@ def test_choice_outlasts_a_correction_that_moves_the_dead_letters(store, request
     assert drain(channel) == [0, 2, 3, 5, 7]
 
 
+@pytest.mark.slow
 def test_concurrent_calls_revive_each_dead_letter_once(store, channel, monkeypatch):
     monkeypatch.setattr("jjq.engine.channels.revival._READ_AT_ONCE", 3)
     choices = [random.Random(seed).sample(range(8), 2) for seed in range(7)]
@@ -71,6 +72,7 @@ def test_concurrent_calls_revive_each_dead_letter_once(store, channel, monkeypat
     assert drain(channel) == list(range(8))
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_reason_begins_with_the_errors_inside_a_group(store):
     stop = threading.Event()

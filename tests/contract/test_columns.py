@@ -200,6 +200,7 @@ def test_a_memoryview_that_was_released_is_refused(store: jjq.Store) -> None:
     assert topic.read().read_all()["value"].to_pylist() == [b"abc"]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("staged", [False, True])
 @pytest.mark.slow
 def test_table_slice_stores_only_its_own_rows(store: jjq.Store, staged: bool) -> None:

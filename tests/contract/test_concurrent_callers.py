@@ -52,6 +52,7 @@ def random_push(chance, shape, number):
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", SETTINGS)
 def test_shared_pushes_equal_plain_ones(store, shape):
     settings = {"partitions": 3, "timestamps": "producer", "max_record_bytes": 1000, **SETTINGS[shape]}
@@ -64,6 +65,7 @@ def test_shared_pushes_equal_plain_ones(store, shape):
     assert shared_topic.read(metadata=METADATA).read_all() == plain_topic.read(metadata=METADATA).read_all()
 
 
+@pytest.mark.slow
 def test_pushes_through_several_handles_take_one_request_despite_an_invalid_row(store, table):
     handles = [table, store.topic("table")]
     pushes = [handles[number % 2].apush({"id": number}) for number in range(900)]
@@ -74,6 +76,7 @@ def test_pushes_through_several_handles_take_one_request_despite_an_invalid_row(
     assert values_at(table, positions, "id") == list(range(900))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", ["partitions", "correction", "column"])
 def test_pushes_through_an_outdated_handle_are_written_once(store, change):
     topic = store.create_topic("t", schema=SCHEMA, partitions=2)
@@ -107,6 +110,8 @@ def test_delay_applies_only_to_its_own_push(store):
         assert [delivery.record.value for delivery in channel.receive(5, timeout=30)] == [b"now"]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("columns", [None, ["text"], [], ["unknown"]])
 def test_shared_lookups_equal_plain_ones(table, columns):
     table.delete(3)
@@ -210,6 +215,7 @@ async def close_during_request(handle, replies, first_call, *waiting_calls):
     return await outcomes
 
 
+@pytest.mark.slow
 def test_closing_a_store_sends_its_waiting_pushes(store, reopen, topic, monkeypatch):
     monkeypatch.setattr("jjq.base.shared_calls._CLOSE_WAIT_S", WAIT_S)
     replies = HeldReplies(monkeypatch, topic._log, "append")
@@ -219,6 +225,7 @@ def test_closing_a_store_sends_its_waiting_pushes(store, reopen, topic, monkeypa
     assert values_at(reopen().topic("letters"), positions) == [b"e"] * 20
 
 
+@pytest.mark.slow
 def test_closing_a_consumer_sends_its_waiting_acknowledgements(store, topic, monkeypatch):
     monkeypatch.setattr("jjq.base.shared_calls._CLOSE_WAIT_S", WAIT_S)
     channel = store.channel("letters", "work", create=True)
@@ -228,6 +235,7 @@ def test_closing_a_consumer_sends_its_waiting_acknowledgements(store, topic, mon
     assert store.channel("letters", "work").counts().acked == 4
 
 
+@pytest.mark.slow
 def test_closing_a_subscriber_sends_its_waiting_commits(store, topic, monkeypatch):
     monkeypatch.setattr("jjq.base.shared_calls._CLOSE_WAIT_S", WAIT_S)
     subscriber = store.create_subscriber("letters", "reader")
@@ -237,6 +245,7 @@ def test_closing_a_subscriber_sends_its_waiting_commits(store, topic, monkeypatc
     assert asyncio.run(close_during_request(subscriber, replies, *commits)) == [None] * len(commits)
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_closing_a_store_waits_while_its_backlog_shrinks(store, reopen, topic, monkeypatch):
     monkeypatch.setattr("jjq.base.shared_calls.MAX_UNSHARED_REQUESTS", 1)

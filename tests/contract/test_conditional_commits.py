@@ -34,6 +34,7 @@ def move_to_base(store):
     wait_until(lambda: store.maintain() and all(each.start == each.end for each in topic.offsets()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("inline_bytes", [0, 1 << 20])
 def test_only_a_change_of_a_staged_key_conflicts(store, inline_bytes):
     topic = create(store)
@@ -67,6 +68,7 @@ def test_a_write_just_before_every_lock_is_compared_and_cannot_starve_the_commit
     assert table(topic) == {0: 7, 1: 5, 2: 5, 3: 6} | {key: 6}
 
 
+@pytest.mark.slow
 def test_concurrent_increments_are_never_lost(store):
     topic = create(store)
 
@@ -108,6 +110,7 @@ def test_a_point_ends_with_a_lineage_an_emptying_or_its_topic(store):
         store.commit(staged(store, {0: 6}), read_at=[point])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_base", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_a_change_that_would_lose_is_refused(store, monkeypatch, in_base):
     topic = create(store, sequence_by="n")

@@ -23,6 +23,7 @@ from tests.support.kept_segments import start as start_edits
 __all__ = ["before_swap", "no_wait"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("locked_bytes", [0, 1 << 20])
 def test_appends_are_carried_before_the_new_rows_even_if_they_match(store, before_swap, monkeypatch, locked_bytes):
     monkeypatch.setattr(continuation, "_LOCKED_BYTES", locked_bytes)
@@ -66,6 +67,7 @@ def test_rows_in_memory_do_not_conflict_with_a_matching_append(store, monkeypatc
     assert numbers(store) == [2, 3, -1, -2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_started", [False, True])
 def test_follow_continues_across_corrections(store, before_swap, has_started):
     topic = create(store, partitions=2)
@@ -105,6 +107,7 @@ CONFLICTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("precondition", CONFLICTS)
 def test_other_changes_conflict(store, before_swap, precondition):
     create(store, retention="1 day")
@@ -119,6 +122,7 @@ def test_other_changes_conflict(store, before_swap, precondition):
     assert "drafts" not in store.topic("t").describe()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_during_copy", [False, True])
 def test_retention_is_no_conflict(store, before_swap, is_during_copy):
     topic = store.create_topic("t", schema={"n": int}, retention_segments=2, segment_rows=2)
@@ -163,6 +167,8 @@ WRITERS = {
 }
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("writer", WRITERS)
 def test_an_idle_handle_follows_corrections_after_their_topics_are_erased(store, reopen, writer, monkeypatch):
     monkeypatch.setattr(continuation, "_EARLIER_IDS", 1)
@@ -184,6 +190,7 @@ def test_pushes_and_reads_follow_a_correction(store, topic):
     assert reader.read().read_all()["value"].to_pylist() == [b"b", b"c", b"d", b"e"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["replace", "revert"])
 def test_a_handle_does_not_follow_across_a_replacement(store, ending):
     create(store)
@@ -196,6 +203,8 @@ def test_a_handle_does_not_follow_across_a_replacement(store, ending):
         topic.push({"n": 9})
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("inline_bytes", [0, 1 << 20])
 @pytest.mark.parametrize("writer", [(), ("w", 0)])
 def test_files_staged_before_the_swap_are_committed_once(store, writer, inline_bytes):
@@ -237,6 +246,8 @@ def test_carried_records_keep_their_large_objects(store, before_swap):
         assert file.read() == b"photo"
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("erases", [False, True])
 def test_a_subscriber_keeps_its_position_and_gets_new_rows(store, reopen, before_swap, caplog, erases):
     topic, subscriber = create(store), store.create_subscriber("t", "s", start="earliest")
@@ -271,6 +282,7 @@ def test_new_rows_with_old_timestamps_are_delivered(store):
     assert taken(subscriber.poll(9)) == [(5, 1)]
 
 
+@pytest.mark.slow
 def test_lagging_consumers_block_until_they_catch_up(store, monkeypatch):
     create(store)
     subscriber, channel = store.create_subscriber("t", "s", start=1), store.channel("t", "c", create=True, start=0)
@@ -287,6 +299,7 @@ def test_lagging_consumers_block_until_they_catch_up(store, monkeypatch):
     assert [at.position for at in store.group("g").partitions] == [2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("exists", [False, True])
 def test_a_consumer_that_appears_or_seeks_at_the_last_moment_blocks(store, before_swap, exists):
     create(store)
@@ -314,6 +327,7 @@ def test_a_channel_keeps_its_leases_and_its_pause(store, reopen):
     assert taken(delivery.record for delivery in channel.receive(9)) == [(3, 3), (5, 5)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["subscriber", "channel"])
 def test_a_waiting_consumer_gets_the_next_push(store, reopen, kind):
     topic = create(reopen(), partitions=2)
@@ -352,6 +366,7 @@ def test_a_subscription_behind_the_removed_row_keeps_its_position(store, topic):
         assert [message["data"] for message in itertools.islice(subscription.listen(), 2)] == [b"e", b"f"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("corrections", [1, 2])
 def test_live_reads_skip_nothing_at_a_row_with_an_earlier_timestamp(store, topic, corrections):
     with store.pubsub(ignore_subscribe_messages=True) as subscription:
@@ -377,6 +392,7 @@ def test_a_moved_handle_refuses_stale_offsets_in_plans(store):
         assert topic.read(-2, **options).read_all()["n"].to_pylist() == [3, 4]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_trim", [False, True])
 def test_a_load_from_its_own_topic_conflicts_with_a_trim_but_not_with_retention(store, is_trim):
     topic = store.create_topic("t", schema={"n": int}, retention_segments=2, segment_rows=2)
@@ -400,6 +416,7 @@ def test_a_lazy_load_warns_of_a_matching_append(store, caplog, pushed):
     assert [entry.levelname for entry in caplog.records if entry.name == "jjq.topic"] == ["WARNING"] * (pushed == 8)
 
 
+@pytest.mark.slow
 def test_revive_finds_records_whose_offsets_have_changed(store):
     create(store)
     channel = store.channel("t", "c", create=True, start=0, max_attempts=1)
@@ -419,6 +436,7 @@ def test_revive_finds_records_whose_offsets_have_changed(store):
     assert taken(delivery.record for delivery in channel.receive(9)) == [(1, 0)]
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_a_pipe_goes_on_after_corrections_of_its_three_topics(store):
     source = store.create_topic("raw")
@@ -440,6 +458,8 @@ def test_a_pipe_goes_on_after_corrections_of_its_three_topics(store):
     assert numbers(store) == [1, 2]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 4))])
 def test_random_corrections_match_a_model(store, before_swap, seed):
     draw, topic = (

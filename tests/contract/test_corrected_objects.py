@@ -28,6 +28,7 @@ def assert_object_is_kept(store, monkeypatch, numbers):
         assert file.read() == b"photo"
 
 
+@pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize("step", ["reserve", "begin", "set_position"])
 def test_an_object_survives_corrections_between_the_steps_of_its_push(store, topic, monkeypatch, step):
     run, pending = getattr(ObjectCatalog, step), [0, 1]

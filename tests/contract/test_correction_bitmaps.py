@@ -38,6 +38,7 @@ def postimages(topic):
     return images
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_generated_corrections_agree_with_a_model(store, monkeypatch, before_swap, seed):
     monkeypatch.setattr(block_format, "MAX_BLOCK_OFFSETS", 7)
@@ -87,6 +88,7 @@ def test_repeated_correction_has_the_offsets_of_the_topic_that_it_replaces(store
     assert changed_offsets(store.topic("t")) == ([(0, 2)], [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("n", "removed"), [(10, [(0, 0)]), (11, [])])
 def test_overwrite_with_dated_rows_has_bitmaps_even_if_it_removes_nothing(store, n, removed):
     create_days(store, {10: 1, 20: 2})

@@ -63,6 +63,7 @@ def test_commit_columns_are_those_of_the_swap(store):
     ]
 
 
+@pytest.mark.slow
 def test_appends_during_and_after_a_correction_are_not_its_changes(store):
     topic = create(store, [1, 2])
     commit = start_edit(store, {(0, 0): None}, numbers([4]))
@@ -72,6 +73,8 @@ def test_appends_during_and_after_a_correction_are_not_its_changes(store):
     assert changes(store) == deletes(1) + inserts(4)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("seed", range(3))
 def test_generated_swaps_agree_with_a_model(store, seed, monkeypatch):
     monkeypatch.setattr(correction_images, "_ROUND_PARTS", 3)
@@ -124,6 +127,7 @@ def test_removed_range_is_one_part_without_a_bitmap_and_maintenance_keeps_the_pl
     assert changes(store) == deletes(*range(5, 35))
 
 
+@pytest.mark.slow
 def test_only_the_selected_partitions_are_planned(store):
     create(store, [1, 2], [3, 4, 5])
     edit(store, {(0, 0): None, (1, 0): {"n": 6}, (1, 2): None})
@@ -131,6 +135,7 @@ def test_only_the_selected_partitions_are_planned(store):
     assert [row["n"] for row in rows] == [3, 5, 6]
 
 
+@pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize(
     ("replace_topic", "new_values"),
     [
@@ -150,6 +155,7 @@ def test_replacement_deletes_the_rows_at_the_swap_and_inserts_the_new_ones(store
     assert changes(store) == deletes(2, 4) + inserts(*new_values)
 
 
+@pytest.mark.slow
 def test_revert_to_a_trimmed_topic_with_a_gap_in_its_offsets(store):
     create(store, [1, 2, 3], [4]).trim({0: 1})
     store.overwrite_topic("t", numbers([5]))
@@ -218,6 +224,7 @@ def test_backdated_rows_are_inserts_with_their_own_timestamps(store):
     assert addition == (1, "insert", time)
 
 
+@pytest.mark.slow
 def test_redaction_since_erases_both_images(store):
     topic = store.create_topic("t", schema={"n": int, "secret": str})
     topic.push_table(pa.table({"n": [1, 2], "secret": ["a", "b"]}))
@@ -227,6 +234,7 @@ def test_redaction_since_erases_both_images(store):
     assert [row["secret"] for row in read(store, parts)] == [None, "b", None]
 
 
+@pytest.mark.sampled(6, fast=1)
 @pytest.mark.parametrize(
     ("condition", "values"),
     [("n >= 1000", [1000, 1002]), ("_change_type = 'insert'", [7]), ("_partition = 0", [0, 2, 7]), ("n < 0", [])],
@@ -274,6 +282,7 @@ def test_trimmed_insert_fails_the_plan_and_an_earlier_plan(store):
     assert changes(store, skip=True) == deletes(1) + inserts(3)
 
 
+@pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize("is_trimmed_before", [False, True])
 @pytest.mark.parametrize("condition", ["n > 0", "true"])
 def test_old_rows_that_expire_after_the_swap_are_a_loss(reopen, condition, is_trimmed_before):

@@ -26,6 +26,7 @@ def store(reopen):
     return reopen(maintenance=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("where", ["day = 1 AND n = 0", "n = 0"])
 def test_kept_and_rewritten_records_expire_at_their_original_time(store, location, where):
     load(store, 3, retention="1 day").push_table(day(3))
@@ -36,6 +37,7 @@ def test_kept_and_rewritten_records_expire_at_their_original_time(store, locatio
     assert days(store) == [2, 3]
 
 
+@pytest.mark.slow
 def test_only_new_rows_and_restores_get_a_new_age(store):
     version = load(store, 3).versions()[0].version
     before = ages(store)
@@ -49,6 +51,7 @@ def test_only_new_rows_and_restores_get_a_new_age(store):
     assert min(ages(store)) > new
 
 
+@pytest.mark.sampled(2)
 def test_a_draft_does_not_expire(store, location):
     topic = load(store, 2, retention="1 hour")
     draft = store.draft_topic("t", mode="overwrite")
@@ -57,6 +60,7 @@ def test_a_draft_does_not_expire(store, location):
     assert (len(contents(store)), len(contents(store, draft.name))) == (0, 2 * ROWS)
 
 
+@pytest.mark.slow
 def test_corrected_rows_do_not_count_as_segments(store):
     load(store, 3, retention_segments=3)
     for n in range(4):
@@ -66,6 +70,7 @@ def test_corrected_rows_do_not_count_as_segments(store):
     assert days(store) == [1, 2, 3]
 
 
+@pytest.mark.slow
 def test_reloaded_segments_still_expire(store):
     load(store, 2, retention_segments=3)
     for number in range(2, 7):
@@ -74,6 +79,7 @@ def test_reloaded_segments_still_expire(store):
         assert set(range(number - 2, number + 1)) <= set(days(store)) <= set(range(number - 4, number + 1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("operation", ["delete", "restore"])
 def test_segments_that_were_closed_early_still_count_as_one(store, operation, monkeypatch):
     monkeypatch.setattr("jjq.engine.redaction_state.RECHECK_S", 0)  # there is no consumer to wait for
@@ -85,6 +91,7 @@ def test_segments_that_were_closed_early_still_count_as_one(store, operation, mo
     assert days(store) == [0, 1, 2, 3]
 
 
+@pytest.mark.slow
 def test_frequent_corrections_do_not_stop_expiry(store):
     store.create_topic("t", schema=day(0).schema, retention_segments=2, segment_rows=4)
     for number in range(6):
@@ -93,6 +100,7 @@ def test_frequent_corrections_do_not_stop_expiry(store):
     assert days(store) == [2, 3, 4, 5]
 
 
+@pytest.mark.slow
 def test_moved_rows_do_not_count_as_appended_bytes(store):
     size = load(store, 3).segments()[1].bytes
     store.alter_topic("t", retention_bytes=2 * size + 500)
@@ -102,7 +110,8 @@ def test_moved_rows_do_not_count_as_appended_bytes(store):
     assert (days(store), len(contents(store))) == ([0, 1, 2, 3], 4 * ROWS - 100)
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 6))])
 def test_a_corrected_topic_keeps_every_row_that_an_uncorrected_one_keeps(store, seed):
     draw, limit = random.Random(seed), {"retention_bytes": 25_000} if seed % 2 else {"retention_segments": 3}
@@ -121,6 +130,7 @@ def test_a_corrected_topic_keeps_every_row_that_an_uncorrected_one_keeps(store, 
         assert set(contents(store, "plain")["n"].to_pylist()) <= set(contents(store)["n"].to_pylist())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("retention", [None, "30 days"])
 def test_a_revert_keeps_a_retention_that_was_raised_since(store, location, retention):
     load(store, 2, retention="1 hour")

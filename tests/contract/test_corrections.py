@@ -51,6 +51,7 @@ def test_a_correction_with_nothing_to_do_changes_nothing(store, key):
     assert topic.offsets() == before
 
 
+@pytest.mark.slow
 @with_and_without_key
 def test_invalid_corrections_change_nothing(store, key):
     too_early = moment()
@@ -77,6 +78,7 @@ def test_invalid_corrections_change_nothing(store, key):
     assert topic.describe()["records"] == 3
 
 
+@pytest.mark.slow
 def test_an_overwrite_takes_lists_frames_and_readers(store, topic):
     assert store.overwrite_topic("letters", ["x", None]).read().read_all()["value"].to_pylist() == [b"x", None]
     create(store)
@@ -96,6 +98,7 @@ def test_copied_records_can_still_be_read_and_trimmed_by_time(store, caplog):
     assert names(store) == {4: "Di"}
 
 
+@pytest.mark.slow
 def test_a_delete_never_brings_back_an_older_value_of_a_compacted_key(store):
     create(store, cleanup_policy="compact").push({"id": 2, "name": "Rob"}, key="2")
     with pytest.raises(jjq.InvalidArgument):
@@ -146,6 +149,7 @@ def test_a_restore_finds_the_topic_that_was_current_despite_reverts_and_renames(
         store.restore_topic("t", first)
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_the_latest_replaced_topic_and_the_two_longest_lived_are_kept_for_a_day(store, monkeypatch):
     context, ids, times = store.backend.context, [create(store).id], []
@@ -179,6 +183,7 @@ def test_a_restore_from_an_earlier_replaced_topic_keeps_its_large_objects(store)
     assert [found.references for found in store.list_objects()] == [photo.references]
 
 
+@pytest.mark.slow
 @with_and_without_key
 @pytest.mark.parametrize("pushes_first", [False, True])
 def test_a_restore_to_offsets_from_before_empty_is_refused(store, key, pushes_first):
@@ -212,6 +217,7 @@ def test_corrected_rows_stay_in_their_range_of_time(store, caplog, routing):
     assert (names(store), caplog.messages) == ({n: "kept" if n % 3 else "new" for n in range(40)}, [])
 
 
+@pytest.mark.slow
 def test_an_old_compacted_record_is_corrected_together_with_the_later_ones_of_its_key(store):
     topic = create(store, cleanup_policy="compact")
     moment()
@@ -223,6 +229,7 @@ def test_an_old_compacted_record_is_corrected_together_with_the_later_ones_of_it
     assert topic.read(where="id = 2").read_all()["name"].to_pylist() == ["Bobby", "Rob"]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("eager_snapshots")
 @pytest.mark.parametrize("removal", ["empty", "trim", "history"])
 def test_a_restore_is_refused_if_the_earlier_rows_are_gone(store, removal):
@@ -245,6 +252,7 @@ def test_producer_timestamps_need_offsets_for_a_restore(store):
     assert names(store) == OLD
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_the_memory_of_a_copy_does_not_grow_with_the_partitions(store, monkeypatch):
     topic, rows = store.create_topic("t", schema={"n": int}, partitions=20, sync="none"), pa.table({"n": range(50_000)})
@@ -277,6 +285,7 @@ def test_an_append_only_topic_takes_no_correction(store, key):
     assert topic.describe()["records"] == 3
 
 
+@pytest.mark.slow
 @with_and_without_key
 def test_an_overwrite_with_a_read_point_undoes_no_later_change(store, key):
     topic = create(store, key=key)
@@ -335,6 +344,7 @@ def test_a_list_of_new_rows_takes_metadata(store):
     assert (row["_key"], row["_headers"]) == (b"a", [{"key": "by", "value": b"me"}])
 
 
+@pytest.mark.slow
 def test_broker_timestamps_of_new_rows_are_checked(store):
     def overwrite(*hours, where=None):
         times = pa.array([moment() + timedelta(hours=each) for each in hours])

@@ -74,6 +74,7 @@ def test_call_that_asks_for_the_log_gets_it(orders, options):
     assert orders.scan_polars(**options).select("cents").collect()["cents"].to_list() == LOGGED_CENTS
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_other_options_select_among_the_current_rows(orders):
     assert cents_of(orders, where="cents < 150") == []
@@ -150,6 +151,7 @@ def test_compacted_topic_without_a_declared_key_gives_its_records(store):
     assert topic.count(latest_by_key=True) == 1
 
 
+@pytest.mark.slow
 def test_compacted_topic_gives_the_rows_of_its_base(store, caplog):
     topic = store.create_topic("t", schema={"cents": int}, cleanup_policy="compact", history="1 day", partitions=2)
     topic.push_many([{"cents": cents} for cents in (1, 2, 3, 4)], keys=["a", "b", "c", "a"])
@@ -170,6 +172,7 @@ def test_pushed_topic_is_copied_with_its_base(store, orders):
     assert rows_of(copy) == ROWS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_staged", [False, True])
 def test_pushed_topic_is_copied_with_its_deletes(store, orders, is_staged):
     copy = store.create_topic("copy", schema={"id": int, "cents": int}, key="id", sync="none")

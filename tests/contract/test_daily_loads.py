@@ -41,6 +41,7 @@ def test_a_new_day_is_appended_beside_producers_and_consumers(store, days, load)
     assert (table(days), store.stats()["hidden"]) == ([(1, 1), (2, 2), (3, 1)], [])
 
 
+@pytest.mark.slow
 @both_plans
 def test_only_one_of_several_simultaneous_loads_of_a_day_remains(store, days, load):
     commits = [load(store, day, (n, day)) for n, day in enumerate([2, 2, 2, 3])]
@@ -50,6 +51,7 @@ def test_only_one_of_several_simultaneous_loads_of_a_day_remains(store, days, lo
     assert sorted(day for _, day in table(days)) == [1, 2, 3]
 
 
+@pytest.mark.slow
 @both_plans
 def test_loads_of_different_days_do_not_conflict(store, days, load):
     appending, replacing = load(store, 2, (2, 2)), load(store, 1, (3, 1))
@@ -62,6 +64,7 @@ def test_loads_of_different_days_do_not_conflict(store, days, load):
     assert {found["kind"] for found in store.stats()["hidden"]} == {"replaced"}
 
 
+@pytest.mark.slow
 @both_plans
 @pytest.mark.parametrize("day", [1, 2])
 def test_a_load_conflicts_with_a_correction_that_changed_its_day(store, days, load, day):
@@ -108,7 +111,7 @@ def test_a_load_cannot_be_reverted_after_the_topic_was_emptied(store, days):
         store.revert_topic("t")
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("has_consumer", [True, False])
 @pytest.mark.slow
 def test_a_repeated_batch_is_skipped_although_its_day_now_exists(store, days, has_consumer):

@@ -12,6 +12,7 @@ def rows(ids, text="a"):
     return [{"id": n, "day": date(2024, 1, 1 + n % 3), "text": text} for n in ids]
 
 
+@pytest.mark.sampled(4, fast=1)
 @pytest.mark.parametrize(
     ("key", "partition_by"),
     [

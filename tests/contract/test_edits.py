@@ -24,6 +24,7 @@ def create(store, **settings):
     return topic
 
 
+@pytest.mark.slow
 def test_edited_records_keep_their_order_metadata_and_objects(store):
     topic, draw = store.create_topic("t", schema={"n": int}, partitions=3), random.Random(1)
     topic.push_file(b"photo", {"n": 0}, partition=0)
@@ -42,6 +43,7 @@ def test_edited_records_keep_their_order_metadata_and_objects(store):
         assert file.read() == b"photo"
 
 
+@pytest.mark.slow
 def test_without_edits_rows_are_appended_once_even_beside_a_consumer(store, monkeypatch):
     monkeypatch.setattr("jjq.engine.swaps.continuation.WAIT_S", 0)
     topic, batch = create(store), WriterBatch("w", 1)
@@ -58,6 +60,8 @@ def test_without_edits_rows_are_appended_once_even_beside_a_consumer(store, monk
     assert topic.versions()[0].operation == "load"
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.embedded
 @pytest.mark.parametrize(
     ("change", "left"),
@@ -77,6 +81,7 @@ def test_a_change_since_the_read_is_a_conflict(store, change, left):
     assert numbers(store) == left
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_misplaced_edits_and_the_return_of_a_compacted_value_are_refused(store):
     create(store, cleanup_policy="compact")

@@ -57,6 +57,7 @@ def test_attempt_that_finishes_after_the_end_removes_its_files(store, topic, loc
     assert count_uncommitted_files(location) == 0
 
 
+@pytest.mark.slow
 def test_end_removes_the_files_of_a_killed_attempt(store, location):
     topic = store.create_topic("t", segment_bytes=1 << 16, compression=None)
     stage = in_statement(store, STATEMENT).stage()

@@ -44,6 +44,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", CHANGES)
 def test_every_kind_of_start_crosses_a_change(store, change, caplog):
     run, expected = CHANGES[change]
@@ -160,6 +161,7 @@ def test_read_point_of_a_dropped_table_gets_no_advice_about_history(store):
     assert "history" not in str(caught.value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_planned", [False, True])
 def test_correction_during_a_read_is_in_exactly_one_range(store, monkeypatch, is_planned):
     point = jjq.ReadPoint.of(create(store, 1, 2))
@@ -181,6 +183,7 @@ def test_correction_during_a_read_is_in_exactly_one_range(store, monkeypatch, is
     assert signed(reader) == ("-1 +3" if is_planned else "-1 +3 -3")
 
 
+@pytest.mark.slow
 def test_pinned_handle_keeps_its_feed_after_it_is_replaced(store, caplog):
     create(store, 1, 2)
     earlier_positions = starts(store)
@@ -204,6 +207,7 @@ def test_cursor_crosses_a_correction(store):
     assert not feed_route.FeedRoutes(store.topic("t")).can_cross(cursor)
 
 
+@pytest.mark.slow
 def test_columns_metadata_and_filters_apply_to_every_stretch(store):
     topic = create(store, 1, 2)
     point = jjq.ReadPoint.of(topic)
@@ -236,6 +240,7 @@ def test_old_rows_get_added_and_widened_columns(store):
     assert feed(store, **positions[0], where="tag = 'a'") == f"+{1 << 40}"
 
 
+@pytest.mark.slow
 def test_replacement_can_change_the_number_of_partitions(store):
     topic = create(store, 1, partitions=3)
     positions = starts(store)
@@ -345,6 +350,7 @@ def apply(table, changes):
     return +table
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("timestamps", ["broker", "producer"])
 @pytest.mark.parametrize("seed", range(3))

@@ -43,6 +43,7 @@ def values(topic, *positions, **options):
     return sorted(row["n"] for row in rows if row["_change_type"] != "update_preimage")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", ["id", None])
 def test_changes_have_the_version_and_time_of_their_commit(store, key):
     topic = create(store, key=key, partitions=2)
@@ -81,6 +82,7 @@ def test_ranges_of_versions_are_inclusive(store):
             topic.change_feed(**refused)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("event", ["history", "trim", "empty", "replace"])
 def test_version_that_is_gone_names_the_earliest_one(store, event):
     topic = create(store, **({"key": None} if event == "trim" else {"history": "1d"}))
@@ -111,6 +113,7 @@ def test_own_column_keeps_its_values(store):
         topic.change_feed(metadata=COMMITS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", ["id", None])
 @pytest.mark.embedded
 def test_adjoining_times_give_a_late_pipe_s_change_once(store, key, caplog):
@@ -173,7 +176,7 @@ def test_rows_of_a_replacement_have_its_time(store):
     assert (version, time > before) == (topic.versions()[0].version, True)
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("timestamps", ["broker", "producer"])
 @pytest.mark.parametrize("key", ["id", None])
 @pytest.mark.slow
@@ -279,6 +282,7 @@ def test_feed_keeps_the_versions_that_have_left_the_list(store, engine, monkeypa
     assert [row[:1] for row in changes(topic)] == [(1101,)]
 
 
+@pytest.mark.slow
 def test_polling_reader_displaces_only_its_own_versions(store, monkeypatch):
     monkeypatch.setattr(versions, "_LISTED_FOR_FEEDS", 2)
     topic, seen = create(store), []

@@ -28,6 +28,7 @@ def versions(topic, *positions, **options):
     return {row["id"]: row["_commit_version"] for row in rows}
 
 
+@pytest.mark.slow
 @ENDS
 @KEYS
 def test_job_continues_at_the_version_after_a_past_end(store, now, key, caplog):
@@ -60,6 +61,7 @@ def test_end_inside_a_recorded_version_is_refused_only_for_a_job_that_goes_by_ve
     assert (versions(topic, end=end), versions(topic, end), len(caplog.records)) == ({1: 1}, {2: 1}, 1)
 
 
+@pytest.mark.sampled(fast=1)
 @ENDS
 @pytest.mark.parametrize("is_corrected", [False, True])
 def test_end_inside_a_version_is_refused_in_a_trimmed_partition(store, now, is_corrected):
@@ -87,6 +89,7 @@ def test_end_offset_inside_a_push_creates_no_version_there(store):
         assert versions(topic, end=end, on_data_loss="skip") == {1: 1, 2: 1}
 
 
+@pytest.mark.sampled(fast=1)
 @KEYS
 @pytest.mark.parametrize("is_listed", [False, True])
 def test_restore_to_a_push_s_timestamp_asks_whether_to_keep_it(store, key, is_listed):
@@ -109,6 +112,7 @@ def test_restore_to_a_push_s_timestamp_asks_whether_to_keep_it(store, key, is_li
         store.restore_topic("t", time)
 
 
+@pytest.mark.sampled(3, fast=1)
 @KEYS
 @pytest.mark.parametrize(("version", "expected"), [(1, [1]), (2, [1, 2]), (3, [2])])
 def test_restore_to_a_version_s_time_gives_that_version(store, key, version, expected):
@@ -137,6 +141,7 @@ def test_feed_from_before_the_first_load_has_all_rows(store, key):
             topic.change_feed(early)
 
 
+@pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize("event", ["overwrite", "revert", "empty"])
 def test_feed_from_version_zero_is_lost_once_removed_rows_are_erased(store, event):
     create(store, key=None)

@@ -26,6 +26,7 @@ def status(store):
     return reader["lag"], [problem["code"] for problem in reader["problems"]]
 
 
+@pytest.mark.slow
 def test_lag_has_the_appends_and_the_rows_of_each_correction(store, topic):
     commit_query(store, "job", [offsets_in(topic, 3, 3, feed=True)], ["out"])
     assert status(store) == (1, [])
@@ -48,6 +49,7 @@ def test_lag_has_only_the_assigned_partitions(store, topic):
     assert status(store) == (1, [])
 
 
+@pytest.mark.slow
 def test_topic_that_is_read_twice_has_the_lag_of_its_slower_feed(store, topic):
     earlier_offsets = offsets_in(topic, 4, 3, feed=True)
     store.delete_rows("t", "n = 0")
@@ -64,6 +66,8 @@ def test_appends_that_were_trimmed_before_the_correction_are_lost(store, topic):
     assert reader_of(store)["lost"] == 2
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("obstacle", ["erased", "key", "dropped_column"])
 def test_feed_that_cannot_cross_is_outdated(store, topic, obstacle):
     offsets = json.loads(offsets_in(topic, 4, 3, feed=True))
@@ -91,6 +95,7 @@ def test_plain_stream_is_advised_the_feed_only_where_it_crosses_corrections(stor
     assert "readChangeFeed" not in reader_of(store)["problems"][0]["message"]
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 @pytest.mark.parametrize(("unread_append", "minutes"), [(False, 20), (True, 30)])
 def test_feed_waits_from_its_oldest_unread_append_or_correction(store, unread_append, minutes):

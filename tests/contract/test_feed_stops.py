@@ -22,6 +22,7 @@ def raised_by(store, error, **options):
     return raised.value
 
 
+@pytest.mark.slow
 def test_feed_names_history_and_a_later_version_if_a_replaced_topic_is_gone(store):
     create(store, *range(6))
     positions = starts(store)
@@ -36,6 +37,7 @@ def test_feed_names_history_and_a_later_version_if_a_replaced_topic_is_gone(stor
         assert feed(store, **start, on_data_loss="skip") == "+5"
 
 
+@pytest.mark.slow
 def test_accepted_loss_begins_with_the_topic_in_which_the_feed_ends(store):
     create(store, *range(6))
     start, *_ = starts(store)
@@ -59,6 +61,8 @@ def test_correction_without_bitmaps_is_a_loss(store):
         assert "history" in raised_by(store, jjq.DataLoss, **start).message
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize(
     "schema",
     [{"n": int}, {"n": int, "label": str}, {"n": pa.int32(), "tag": str}, None],
@@ -74,6 +78,7 @@ def test_feed_stops_at_a_lost_column(store, schema):
         assert feed(store, **start, on_data_loss="skip") == feed(store, "earliest") == "+2"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("event", ["key", "former key", "compacted", "empty", "earlier empty", "later empty"])
 def test_keys_compaction_and_emptying_stop_the_feed(store, event):
     settings = {"former key": {"key": "n"}, "compacted": {"cleanup_policy": "compact"}}.get(event, {})
@@ -105,6 +110,7 @@ def test_unread_records_that_were_trimmed_before_a_correction_are_a_loss(store):
         assert feed(store, **start, on_data_loss="skip") == "+3 +4 -4"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_before", [False, True])
 def test_trim_of_rows_that_were_read_warns(store, caplog, is_before):
     topic = create(store, 1, 2, 3)
@@ -120,6 +126,7 @@ def test_trim_of_rows_that_were_read_warns(store, caplog, is_before):
         assert len(caplog.records) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_renamed", [False, True])
 def test_start_from_another_table_with_the_name_is_a_loss_after_a_correction(store, is_renamed):
     store.create_topic("u", schema={"n": int}).push_many(rows(5, 6))
@@ -138,6 +145,7 @@ def test_start_from_another_table_with_the_name_is_a_loss_after_a_correction(sto
     assert feed(store, starting_version=0) == "+5 +6 -5"
 
 
+@pytest.mark.slow
 def test_point_whose_records_a_restored_backup_lacks_is_a_loss(tmp_path):
     with jjq.open(tmp_path / "store", maintenance=False) as store:
         topic = create(store, 1)

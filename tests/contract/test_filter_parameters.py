@@ -66,6 +66,7 @@ def test_every_read_takes_params(people, caplog):
     assert not caplog.records
 
 
+@pytest.mark.slow
 def test_every_correction_takes_params(store, people):
     assert store.delete_rows("people", "name = ?", params=[NAMES[2]]) == 1
     store.overwrite_topic("people", [{"id": 9, "name": NAMES[1]}], "name = ?", params=[NAMES[1]])
@@ -77,6 +78,7 @@ def test_every_correction_takes_params(store, people):
     assert names == {0: None, 3: "?", 4: "plain", 9: NAMES[1]}
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_params_select_the_same_rows_as_in_sql(store, typed):
     cases = [

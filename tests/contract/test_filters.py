@@ -128,6 +128,7 @@ def test_a_broker_sends_only_matches_and_resumes_after_a_lost_connection(files, 
     assert received == ([1, "lost", 3, 3] if backend == "broker" else [])
 
 
+@pytest.mark.slow
 def test_length_and_depth_are_limited(files):
     deepest = "(ok AND " * MAX_DEPTH + "ok" + ")" * MAX_DEPTH
     assert ids(files, deepest) == ids(files, "ok".ljust(MAX_CHARACTERS)) == ids(files, "ok OR " * 1500 + "ok") == [0]
@@ -144,6 +145,7 @@ def test_without_the_parser_where_is_refused_and_polars_filters_by_itself(files,
     assert files.scan_polars().filter(pl.col("id") == 1).collect()["id"].to_list() == [1]
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_polars_filters_give_the_same_rows_and_simple_ones_skip_files(files, offsets_read):
     number, text, x, ok, at = map(pl.col, ROWS.schema.names)

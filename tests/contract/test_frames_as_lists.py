@@ -51,6 +51,7 @@ def test_matrix_as_params_has_a_list_for_each_placeholder(store, users):
         users.count(where="id IN ?", params=[np.array(1)])
 
 
+@pytest.mark.slow
 def test_parameter_after_in_is_the_columns_values(store, users):
     for emails in forms_of(["a", "b"]):
         assert users.count(where="email IN ?", params=[emails]) == 2
@@ -74,6 +75,7 @@ def test_missing_values_of_pandas_are_null(store, users):
     assert store.delete_rows("users", "id NOT IN ?", params=[ids]) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 @pytest.mark.parametrize("column", ["id", "email"])
 def test_nan_of_pandas_is_null_as_in_the_topic_that_it_was_read_from(store, users, column):
@@ -116,6 +118,7 @@ def test_nanoseconds_of_polars_are_not_dropped(store):
         topic.count(where="at IN ?", params=[pl.Series([1001]).cast(pl.Datetime("ns"))])
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_sql_and_filters_take_a_frame_as_params(store, users):
     for emails in forms_of(["a"])[: len(FRAMES) - 1]:
@@ -158,6 +161,7 @@ def test_columns_and_partitions_are_the_columns_values(store):
     assert list(store.offsets(pd.DataFrame({"other": ["t"]}))) == ["t"]
 
 
+@pytest.mark.slow
 def test_redacted_columns_are_the_columns_values(store, users):
     store.redact("users", "id = 0", columns=pd.DataFrame({"id": ["email"]}))
     assert users.head(1).to_pylist() == [{"id": 0, "email": None}]

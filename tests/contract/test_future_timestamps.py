@@ -29,6 +29,7 @@ def table(topic, time, **options):
     return {row["id"]: row["n"] for row in topic.table(time, **options).to_pylist()}
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("has_cache", [False, True])
 @pytest.mark.slow
 def test_a_replaced_record_does_not_limit_time_travel(store, topic, has_cache):
@@ -45,6 +46,7 @@ def test_a_replaced_record_does_not_limit_time_travel(store, topic, has_cache):
         topic.table(early)
 
 
+@pytest.mark.slow
 def test_a_current_row_is_reported_until_its_key_is_written_again(store, topic):
     pass_history(store)
     time = now()

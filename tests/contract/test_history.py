@@ -106,6 +106,7 @@ def test_compacted_topics_keep_the_last_record_of_each_record_key(store):
         topic.table(on_data_loss="skip")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("maintain", [jjq.Store.maintain, pass_history], ids=["cache", "base"])
 def test_snapshots_do_not_revive_a_key_that_was_deleted_in_another_partition(store, maintain):
     topic = store.create_topic("t", cleanup_policy="compact", history="1 day", partitions=2)

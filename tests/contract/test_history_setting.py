@@ -148,6 +148,7 @@ def read_versions(store, versions):
     return {version: topic.read(version=version).read_all()["id"].to_pylist() for version in versions}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("definition", [{}, {"key": "id"}, {"cleanup_policy": "compact"}], ids=str)
 @pytest.mark.parametrize(("settings", "period"), [({"history": "30 days"}, 30), ({"properties": FEED}, 7)], ids=str)
 def test_replacement_without_a_history_keeps_the_past(store, settings, period, definition):
@@ -173,6 +174,7 @@ def test_restore_of_a_keyed_version_keeps_the_period_apart_from_its_history(stor
     assert days(store.alter_topic("t", comment="restored")) == (2, 30)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["alter", "replace"])
 def test_raised_history_reinstates_retired_topics(store, how):
     create(store, history="30 days")

@@ -36,6 +36,7 @@ def test_pushes_find_a_partition_of_the_successor(store):
     assert numbers(store) == [1, 3, 4, 5, 6]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("erases", [False, True])
 def test_a_stage_follows_the_handle_to_the_successor(store, erases):
     topic = create(store)
@@ -47,6 +48,7 @@ def test_a_stage_follows_the_handle_to_the_successor(store, erases):
     assert numbers(store) == [1, 3, 4, 5, 6]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("erases", [False, True])
 def test_a_subscription_does_not_get_the_table_again(store, erases):
     topic = create(store)
@@ -60,6 +62,7 @@ def test_a_subscription_does_not_get_the_table_again(store, erases):
         assert [next(messages)["data"] for _ in range(2)] == rows(4, 5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("erases", [False, True])
 def test_the_handle_that_paused_a_topic_unpauses_its_successor(store, erases):
     topic, channel = create(store), store.channel("t", "c", create=True, start=3)

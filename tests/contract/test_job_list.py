@@ -108,6 +108,7 @@ def test_retired_job_keeps_its_writer_and_returns_with_its_next_commit(store, or
     assert by_name(store, "lag") == {"job": 5, "/copy": 0}
 
 
+@pytest.mark.slow
 def test_export_counts_new_partitions_and_is_outdated_by_erasures(store, orders):
     record_export(store, "orders", "/copy")
     store.alter_topic("orders", partitions=2).push({"n": 10}, partition=1)
@@ -124,6 +125,7 @@ def test_export_counts_new_partitions_and_is_outdated_by_erasures(store, orders)
         record_export(store, "orders", "/copy")
 
 
+@pytest.mark.slow
 def test_redaction_names_the_copies_of_queries_and_exports_even_if_retired(store, orders):
     commit_query(store, "job", [offsets_in(orders, 4)], ["out"], dead_letter="bad")
     store.create_topic("unrelated")

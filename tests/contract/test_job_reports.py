@@ -39,6 +39,8 @@ def test_start_offsets_that_are_not_text_are_refused(store, offsets):
     assert store.stats()["readers"] == []
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("kind", BAD_OFFSETS)
 def test_start_offsets_that_no_source_can_have_are_refused(store, kind):
     offsets = BAD_OFFSETS[kind](store.create_topic("t"))
@@ -56,6 +58,7 @@ def test_odd_target_or_query_id_is_refused(store, target, query_id):
         store.backend.jobs().set_failed_start(SOURCE._replace(target=target), query_id, offsets)
 
 
+@pytest.mark.sampled(fast=5)
 @pytest.mark.embedded
 @pytest.mark.parametrize("kind", [*BAD_OFFSETS, "not text"])
 def test_stored_bad_reports_are_listed_with_unknown_lag(store, kind):

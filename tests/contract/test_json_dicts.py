@@ -48,6 +48,7 @@ def records_of(topic):
     return list(topic.records(topic.plan(0, 0, topic.count())))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [Event, Model])
 def test_every_push_stores_json_that_is_restored(store, kind, caplog):
     row = {"details": DETAILS, "extra": {}, "attempts": [{}, DETAILS], "by_host": {"a": DETAILS}}
@@ -198,6 +199,8 @@ def test_flight_messages_name_the_json_columns():
     assert wire.unpack_records(wire.decode(message)) == [record]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("row_count", [1, 200])
 def test_value_that_is_no_json_object_is_refused(store, row_count):
     topic = store.create_topic("t", schema=Event)
@@ -234,6 +237,7 @@ def test_bulk_parser_leaves_text_that_is_no_json_object_to_the_exact_checks(stor
     assert parse_objects(pa.array([b'{"details": "ping"}']), schema) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", [None, "id"])
 def test_stored_text_that_is_no_json_object_can_be_copied_and_corrected(store, key):
     topic = store.create_topic("t", schema={"id": int, "details": dict}, key=key)

@@ -28,6 +28,7 @@ def read(topic, *arguments, **options):
     return topic.read(*arguments, **options).read_all()["n"].to_pylist()
 
 
+@pytest.mark.slow
 def test_offsets_start_again_only_after_the_topic_is_deleted(store):
     create(store)
     store.overwrite_topic("t", rows(0, 1, 2))
@@ -47,6 +48,8 @@ CORRECTIONS = {
 }
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("kind", CORRECTIONS)
 def test_a_correction_keeps_the_offsets_for_a_consumer_that_begins_meanwhile(store, before_swap, kind):
     create(store)
@@ -56,6 +59,7 @@ def test_a_correction_keeps_the_offsets_for_a_consumer_that_begins_meanwhile(sto
     assert taken(store.subscriber("s").poll(2)) == [(2, 2), (3, 3)]
 
 
+@pytest.mark.slow
 def test_a_read_goes_on_from_an_earlier_offset_and_warns(store, caplog):
     topic = create(store)
     stale = store.topic("t")
@@ -69,6 +73,7 @@ def test_a_read_goes_on_from_an_earlier_offset_and_warns(store, caplog):
         stale.read(0, 1)
 
 
+@pytest.mark.slow
 def test_a_position_that_a_trim_has_passed_is_still_a_loss(store):
     topic = create(store)
     store.delete_rows("t", "n = 0")
@@ -80,6 +85,7 @@ def test_a_position_that_a_trim_has_passed_is_still_a_loss(store):
             read(topic, offset)
 
 
+@pytest.mark.slow
 def test_a_position_below_the_start_outlasts_a_rename(store):
     (topic := create(store)).trim(1)
     topic.push_many(rows(4, 5))
@@ -103,6 +109,7 @@ def test_follow_goes_on_before_a_removed_row(store):
     assert taken(next(batches)) == [(5, 4), (6, 6)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("writer", [(), ("w", 1)])
 def test_writes_from_before_any_number_of_corrections_go_on(store, monkeypatch, writer):
     monkeypatch.setattr(continuation, "_EARLIER_IDS", 1)
@@ -120,6 +127,7 @@ def test_writes_from_before_any_number_of_corrections_go_on(store, monkeypatch, 
     assert sorted(numbers(store)) == [3, 10, 11, 12, 20, 21, 22, 30, 31, 32]
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_a_topic_continues_only_its_own_series(store, monkeypatch):
     monkeypatch.setattr(continuation, "_EARLIER_IDS", 1)
@@ -141,6 +149,7 @@ def test_a_continuation_loads_without_later_fields_and_with_unknown_ones():
     assert [found.translate("a", 0, offset)[:2] for offset in (0, 2, 3, 5)] == [(2, 1), (4, 1), (3, 0), (5, 1)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("moment", ["before the copy", "during the copy"])
 def test_a_losing_correction_raises_commit_conflict(store, monkeypatch, moment):
     create(store)
@@ -159,6 +168,7 @@ def test_a_losing_correction_raises_commit_conflict(store, monkeypatch, moment):
     assert (raised.value.details["topic"], numbers(store)) == ("t", [1, 2, 3])
 
 
+@pytest.mark.slow
 def test_a_load_that_repeats_its_copy_consumes_its_rows_once(store, before_swap):
     create(store)
 

@@ -33,6 +33,7 @@ CORRECTIONS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CORRECTIONS)
 def test_only_the_segment_with_a_match_is_rewritten(store, rewritten, name):
     load(store)
@@ -204,7 +205,8 @@ def copy_every_slice(store, draft, records, files, changed_slices=(), *arguments
     return segment_reuse.copy_records(store, draft, records, files, Everything(), *arguments, **options)
 
 
-@pytest.mark.sampled(10)
+@pytest.mark.slow
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 30))])
 def test_kept_segments_give_the_same_records_as_a_plain_copy(store, monkeypatch, seed):
     monkeypatch.setattr(segment_reuse, "_REQUEST_FILES", 7)

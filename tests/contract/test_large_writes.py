@@ -48,7 +48,8 @@ def stage(store, table):
         return staging.finish()
 
 
-@pytest.mark.sampled(3, fast=1)
+@pytest.mark.slow
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("seed", range(9))
 @pytest.mark.always_on("broker")
 def test_generated_overwrites_and_restores_agree_with_a_dict(store, seed):
@@ -123,6 +124,7 @@ def test_large_commit_conflicts_only_with_a_change_of_its_keys(store, changed_nu
         assert rows_of(topic) == other_rows | numbered_rows(range(100), 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_deleted", [False, True])
 def test_large_commit_finds_the_change_that_would_lose(store, is_deleted):
     topic = store.create_topic("t", schema=SCHEMA, key="id", sequence_by="total", partitions=2)
@@ -162,6 +164,7 @@ def test_keys_are_read_only_from_a_file_that_matches_its_description(store):
         list(store.backend.read_staged_keys([replace(file, meta_crc=file.meta_crc ^ 1)]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("write", ["commit", "push", "overwrite", "added key"])
 def test_too_many_keys_in_a_partition_warn_once(store, monkeypatch, caplog, write):
     def load(name, partitions):

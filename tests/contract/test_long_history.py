@@ -56,6 +56,7 @@ def readable_versions(store):
     return [version.version for version in store.topic("t").versions() if version.readable]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("change", ["rename", "revert", "column"])
 def test_every_correction_is_read_and_restored(store, change):
@@ -129,6 +130,7 @@ def test_read_point_of_another_tables_replaced_topic_is_refused(store):
         store.restore_topic("other", state.point)
 
 
+@pytest.mark.slow
 def test_vacuum_shortens_the_history_once(store, monkeypatch):
     create(store, history="30 days")
     config = store.topic("t").config
@@ -149,6 +151,7 @@ def test_vacuum_shortens_the_history_once(store, monkeypatch):
     assert store.verify().problems == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["vacuum", "erase_replaced"])
 def test_erasure_covers_every_replaced_topic(store, backend, directory, how):
     create(store, history="30 days")

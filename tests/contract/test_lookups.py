@@ -32,6 +32,7 @@ def test_a_copy_sees_the_pushes_deletes_and_commits_of_another_store(table, reop
         assert table.get(3, columns=[]) == {}
 
 
+@pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize("columns", [None, ["id", "n", "note"]])
 def test_a_lookup_sees_new_and_wider_columns(table, reopen, columns):
     other = reopen(maintenance=False)

@@ -55,9 +55,9 @@ def content(store: jjq.Store, record: jjq.Record | str) -> bytes:
         return stream.read()
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("data", [b"", b"small", LARGE], ids=["empty", "small", "large"])
 @pytest.mark.parametrize("kind", ["path", "bytes", "file", "pipe"])
-@pytest.mark.sampled(fast=8)
 @pytest.mark.slow
 def test_an_object_is_read_back_through_its_record(store: jjq.Store, tmp_path: Path, kind: str, data: bytes) -> None:
     (tmp_path / "cat.png").write_bytes(data)

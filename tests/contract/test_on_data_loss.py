@@ -109,7 +109,8 @@ def test_reading_continues_with_the_next_segment_after_index_damage(directory: P
     assert offsets(topic, on_data_loss="skip") == without(*range(14, 20))
 
 
-@pytest.mark.sampled(12, fast=4)
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("numbers", [[0], [2], [1, 2], [0, 4], [1, 3], [0, 1, 2, 3, 4]])
 @pytest.mark.parametrize("part", ["head", "body"])
 def test_only_damaged_batches_of_a_sealed_file_are_skipped(

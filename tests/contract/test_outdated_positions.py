@@ -45,6 +45,7 @@ def free_name(store, name, fate):
         store.erase_replaced("former")
 
 
+@pytest.mark.sampled(fast=2)
 @pytest.mark.parametrize(
     ("old_rows", "new_rows", "fate"),
     [
@@ -95,6 +96,7 @@ def epoch(topic):
     return epoch_of(topic.created_at, topic.offsets()[0].lineage)
 
 
+@pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize("fate", ["deleted", "renamed"])
 @pytest.mark.parametrize("successor", ["created", "drafted", "renamed"])
 def test_epochs_of_a_name_grow_even_if_they_are_ahead_of_the_clock(tmp_path, fate, successor):

@@ -52,6 +52,7 @@ def load_others(store, monkeypatch):
     return lambda: [store.overwrite_topic("t", rows(3), "n = 3") for _ in range(2)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("n", "expected"), [(0, [1, 2, 3, 0]), (9, [0, 1, 2, 3, 9])])
 def test_a_slow_load_keeps_its_topic_until_it_ends(store, load_others, n, expected):
     first = create(store)

@@ -145,9 +145,9 @@ PUSHES: dict[str, Callable[..., list[int]]] = {
 }
 
 
+@pytest.mark.sampled(12, fast=8)
 @pytest.mark.parametrize("push", PUSHES.values(), ids=PUSHES.keys())
 @pytest.mark.parametrize("used", [False, True])
-@pytest.mark.sampled(fast=8)
 @pytest.mark.slow
 def test_keys_use_all_partitions_from_the_next_push_of_any_handle(
     store: jjq.Store, topic: jjq.Topic, elsewhere: jjq.Store, push: Callable[..., list[int]], used: bool

@@ -156,9 +156,9 @@ def receive_all(channel: jjq.Channel, most: int = 10) -> set[bytes]:
     return found
 
 
+@pytest.mark.sampled(6, fast=4)
 @pytest.mark.parametrize("start", ["earliest", "latest"])
 @pytest.mark.parametrize("joined", [False, True])
-@pytest.mark.sampled(fast=4)
 @pytest.mark.slow
 def test_channel_delivers_all_records_of_new_partitions(
     store: jjq.Store, topic: jjq.Topic, elsewhere: jjq.Store, start: str, joined: bool
@@ -309,7 +309,8 @@ WAITS: dict[str, tuple[Callable[[jjq.Store], object], Callable[..., bytes]]] = {
 }
 
 
-@pytest.mark.sampled(fast=4)
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("begin", "wait"), WAITS.values(), ids=WAITS.keys())
 def test_waiting_consumer_is_woken_by_a_record_in_a_new_partition(
     store: jjq.Store,

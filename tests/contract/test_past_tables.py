@@ -51,6 +51,7 @@ def staged(store, table, skew_s=0, inline_bytes=0):
         return stage.finish()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("inline_bytes", [0, 1 << 20], ids=["files", "rows"])
 def test_a_staged_write_counts_from_its_commit(store, prices, inline_bytes):
     files = staged(store, rows(1, KEYS[:4]), inline_bytes=inline_bytes)
@@ -83,6 +84,7 @@ def test_writers_with_different_clocks_commit_together(store, prices, skew_s):
     assert found == [{0}, {0} if skew_s > 0 else {2}, {2}]
 
 
+@pytest.mark.slow
 def test_a_time_just_ahead_of_the_store_is_awaited(prices):
     moment = now() + timedelta(seconds=0.3)
     assert cents_at(prices, moment) == {0}
@@ -111,6 +113,7 @@ def test_tables_read_during_writes_stay_the_same(reopen, prices):
         assert len({row["cents"] for row in table.to_pylist() if row["id"] in KEYS}) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_a_read_waits_for_an_append_that_has_its_timestamp(reopen, prices):
     reader, append, found = reopen(read_only=True).topic("prices"), ActiveFile.append_steps, []

@@ -17,6 +17,7 @@ def producer(store):
         yield idle
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "definition",
     [
@@ -52,6 +53,7 @@ def test_a_row_with_a_column_of_the_replacement_is_accepted(store, producer):
     assert topic.read().read_all().to_pylist() == [{"name": "Ann"}]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("schema", [{"id": int}, None])
 def test_a_row_that_the_replacement_cannot_hold_fails(store, producer, schema):
     topic = store.swap_topic(store.draft_topic("t", schema=schema))

@@ -232,6 +232,7 @@ def test_unreferenced_producer_is_flushed_at_exit(store: jjq.Store) -> None:
     assert values(store) == own()
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.embedded
 @pytest.mark.parametrize("end", ENDS)
 def test_process_exit_flushes_its_producers(store: jjq.Store, end: str) -> None:

@@ -41,6 +41,7 @@ def test_each_kind_has_the_same_lag_and_keys(store):
     assert by_name(store, "state") == dict.fromkeys(READER_KINDS, "ok") | {"pipe": "paused"}
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 @pytest.mark.parametrize("timestamps", ["broker", "producer"])
 @pytest.mark.parametrize("is_sealed", [False, True])

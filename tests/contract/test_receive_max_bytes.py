@@ -83,6 +83,7 @@ def test_default_limit(store, backend):
     assert len(open_channel(store, 2).receive(100)) == (2 if backend == "broker" else 16)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("ordered", [False, True])
 @pytest.mark.slow
 def test_random_limits_and_requeues_deliver_everything(store, ordered):

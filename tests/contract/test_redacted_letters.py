@@ -28,6 +28,7 @@ def outcome(store, where, columns=None, *, name="visits", only_count=False):
     return run_steps(store.backend.redact(name, where, columns, only_count), None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("columns", [None, ["email"], ["email", "_headers"]])
 def test_shared_topic_keeps_the_letters_of_other_topics(store, columns):
     for name in ("visits", "others"):
@@ -45,6 +46,7 @@ def test_shared_topic_keeps_the_letters_of_other_topics(store, columns):
     assert outcome(store, "user = 2", columns).copied_records == 0
 
 
+@pytest.mark.slow
 def test_redacted_letter_is_revived_once_also_after_its_record_has_moved(store):
     create(store, "visits", [1, 2, 3])
     letters = reject_all(store, "visits")
@@ -59,6 +61,7 @@ def test_redacted_letter_is_revived_once_also_after_its_record_has_moved(store):
         assert channel.receive(timeout=10)[0].record.value == {"user": 2, "email": None}
 
 
+@pytest.mark.slow
 def test_letters_are_found_after_corrections_replacements_and_renames_of_both_topics(store):
     create(store, "visits", [0])
     store.delete_rows("visits", "user = 0")
@@ -82,6 +85,7 @@ def test_letters_are_found_after_corrections_replacements_and_renames_of_both_to
     assert emails(store, "rejected") == [email(1), None, None]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("removal", [None, "empty_topic", "delete_topic"])
 def test_letters_of_letters_are_traced_to_their_first_topic(store, removal):
     for name in ("visits", "others"):
@@ -96,6 +100,7 @@ def test_letters_of_letters_are_traced_to_their_first_topic(store, removal):
     assert emails(store, "second") == emails(store, "third") == [None, email(2)]
 
 
+@pytest.mark.slow
 def test_position_and_time_select_the_letter_of_that_record(store):
     topic = create(store, "visits", [], partitions=2)
     for user in range(4):
@@ -141,6 +146,7 @@ OBSTACLES = {
 }
 
 
+@pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize(
     ("obstacle", "remedy"),
     [*itertools.product(OBSTACLES, ["empty"]), *itertools.product(list(OBSTACLES)[:-1], ["select by value"])],
@@ -163,6 +169,7 @@ def test_condition_that_the_letters_cannot_take_is_refused_with_a_remedy(store, 
     assert email(2) not in emails(store) + emails(store, "failed")
 
 
+@pytest.mark.slow
 def test_replaced_topic_of_the_letters_is_erased_under_their_name(store):
     create(store, "visits", [1, 2, 3])
     reject_all(store, "visits", dead_letter="failed")
@@ -175,6 +182,7 @@ def test_replaced_topic_of_the_letters_is_erased_under_their_name(store):
     assert store.redact("visits", "_offset = 2") == 1
 
 
+@pytest.mark.slow
 def test_append_only_letters_refuse_only_a_redaction_that_would_change_them(store):
     topic = create(store, "visits", [1])
     letters = reject_all(store, "visits")
@@ -199,6 +207,7 @@ def test_malformed_headers_of_a_producer_do_not_stop_a_redaction(store):
     assert emails(store, letters.name) == [None, *[email(5)] * 3]
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 @pytest.mark.parametrize("step", range(2))
 def test_letter_that_is_written_during_the_redaction_is_covered(store, step):

@@ -27,6 +27,7 @@ def outcome(store, where, columns=None, *, only_count=False):
     return run_steps(store.backend.redact("visits", where, columns, only_count), None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("undo", ["restore", "revert"])
 def test_earlier_versions_and_their_undo_lack_the_value(store, first_version, undo):
     store.delete_rows("visits", "user = 0")
@@ -41,6 +42,7 @@ def test_earlier_versions_and_their_undo_lack_the_value(store, first_version, un
     assert store.verify().ok
 
 
+@pytest.mark.slow
 def test_value_that_only_a_replaced_topic_has_is_counted_and_erased(store, first_version):
     store.delete_rows("visits", "user = 2")
     store.delete_rows("visits", "user = 0")
@@ -56,6 +58,7 @@ def test_value_that_only_a_replaced_topic_has_is_counted_and_erased(store, first
     assert outcome(store, "user = 2").copied_records == 0
 
 
+@pytest.mark.slow
 def test_retired_topics_are_redacted_for_the_reads_that_still_use_them(store, first_version):
     old_topics = []
     for user in range(10, 15):
@@ -107,6 +110,7 @@ OBSTACLES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("obstacle", OBSTACLES)
 def test_condition_that_a_replaced_topic_cannot_take_is_refused_until_that_is_erased(store, first_version, obstacle):
     change, where, columns = OBSTACLES[obstacle]
@@ -128,6 +132,7 @@ def test_empty_replaced_topic_is_no_obstacle(store):
     assert store.redact("visits", "_offset = 1") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("new_type", [pa.int32(), pa.float64(), pa.decimal128(30, 2)])
 def test_other_number_types_and_dropped_columns_are_no_obstacle(store, new_type):
     old_rows = people(range(3)).cast(pa.schema({"user": pa.int16(), "email": pa.string()}))
@@ -168,6 +173,7 @@ SWAPS = {
 }
 
 
+@pytest.mark.sampled(12, fast=2)
 @pytest.mark.embedded
 @pytest.mark.parametrize("swap", SWAPS)
 @pytest.mark.parametrize("step", range(5))

@@ -28,6 +28,7 @@ def test_only_segments_with_a_match_are_rewritten_and_keep_their_age(store):
     assert store.verify().ok
 
 
+@pytest.mark.slow
 def test_chosen_columns_are_erased_once_across_partitions_and_schemas(store):
     visits(store, partitions=3, compression="zstd")
     topic = store.alter_topic("visits", add_columns={"tags": list[str]})
@@ -126,6 +127,7 @@ def test_a_subscriber_does_not_continue_in_a_replaced_active_file(store):
     assert {record.value for record in subscriber.poll(300)} == {None}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("from_itself", [True, False])
 def test_a_running_load_fails_only_if_it_has_read_the_redacted_topic(store, from_itself):
     read_at, new = jjq.ReadPoint.of(visits(store)), pa.record_batch({"user": [500], "email": [email(17)]})
@@ -140,6 +142,7 @@ def test_a_running_load_fails_only_if_it_has_read_the_redacted_topic(store, from
     assert [row["user"] for row in records(store) if row["email"] == email(17)] == ([] if from_itself else [500])
 
 
+@pytest.mark.slow
 def test_saved_read_point_from_before_a_redaction_cannot_write_the_values_back(store):
     topic = store.create_topic("people", schema={"name": str}, sync="none")
     topic.push_many([{"name": "Ann"}, {"name": "Bob"}])

@@ -155,6 +155,7 @@ def patterns(client, subscription):
         yield sorted(read(subscription, client.publish(name, name)), key=repr)
 
 
+@pytest.mark.sampled(24)
 @pytest.mark.slow
 @pytest.mark.parametrize("decode", [False, True], ids=["bytes", "text"])
 @pytest.mark.parametrize("run", SCENARIOS)

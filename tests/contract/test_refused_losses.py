@@ -117,6 +117,7 @@ def test_open_producer_learns_of_a_new_retention_after_its_next_write(store, reo
             producer.push("t", b"late", delay=7200)
 
 
+@pytest.mark.slow
 def test_worker_shortens_its_backoff_to_fit_the_retention(store):
     store.create_topic("t", retention="1 h").push(b"job")
     stop = threading.Event()

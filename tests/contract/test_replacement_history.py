@@ -152,6 +152,7 @@ def test_earlier_rows_go_last_in_every_partition(store):
     assert sorted(read(topic, {0: 2, 1: 2})) == [22, 23, 25]
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 @pytest.mark.parametrize(("where", "new_day"), [("n = 21", 2), ("n = 21", 1), ("n <= 21", 2)])
 def test_a_repeated_load_moves_no_unread_row_behind_a_reader(store, where, new_day):

@@ -33,6 +33,8 @@ REPLACEMENTS = {
 }
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("kind", REPLACEMENTS)
 def test_every_earlier_offset_gives_the_new_rows_and_later_pushes(store, kind):
     create(store)
@@ -55,6 +57,7 @@ def test_a_replacement_can_be_restored_to_a_time(store):
     assert numbers(store) == [7, 8]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, {"history": "1h"}])
 def test_a_keyed_replacement_is_a_complete_table(store, settings):
     create(store, key="n")
@@ -66,6 +69,7 @@ def test_a_keyed_replacement_is_a_complete_table(store, settings):
     assert store.revert_topic("t").table()["n"].to_pylist() == [0, 1, 2, 3]
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 @pytest.mark.parametrize("kind", ["overwrite", "delete"])
 def test_a_rebuilt_catalog_keeps_the_first_offset(directory, backend, kind):
@@ -82,6 +86,7 @@ def test_a_rebuilt_catalog_keeps_the_first_offset(directory, backend, kind):
         assert_intact(store)
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 @pytest.mark.parametrize("key", [None, "n"])
 def test_a_rebuilt_table_follows_the_old_end(store, key):
@@ -118,6 +123,7 @@ def before_swaps(monkeypatch):
     return pending
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 @pytest.mark.parametrize("key", [None, "n"])
 def test_a_rebuilt_table_follows_rows_that_came_during_the_rebuild(store, before_swaps, key):
@@ -138,6 +144,7 @@ def test_a_rebuilt_table_follows_rows_that_came_during_the_rebuild(store, before
     assert numbers(store) == [0, 1, 2]
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_a_rebuild_finishes_beside_another_writer_of_its_table(store, before_swaps):
     piped(store)(0)
@@ -149,6 +156,7 @@ def test_a_rebuild_finishes_beside_another_writer_of_its_table(store, before_swa
     assert store.topic("t").read(pushed[-1].offset + 1).read_all()["n"].to_pylist() == [0]
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 @pytest.mark.parametrize("name", ["raw", "t"])
 def test_a_deleted_pipe_continues_after_a_revert_of_its_source_or_table(store, name):
@@ -170,6 +178,7 @@ def test_a_deleted_pipe_continues_after_a_revert_of_its_source_or_table(store, n
             store.delete_rows("raw", "_offset = 0")  # the first row's `_source_offset`
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_a_pipe_continues_if_its_position_was_in_the_base_of_a_reverted_source(store, monkeypatch):
     raw = store.create_topic("raw", cleanup_policy="compact", history="1h")
@@ -187,6 +196,7 @@ def test_a_pipe_continues_if_its_position_was_in_the_base_of_a_reverted_source(s
     assert (store.run_pipes()[0].state, numbers(store)) == ("running", [0, 1, 4])
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_a_deleted_pipe_blocks_no_correction_once_its_table_is_deleted(store):
     (push := piped(store))(0)
@@ -199,6 +209,7 @@ def test_a_deleted_pipe_blocks_no_correction_once_its_table_is_deleted(store):
     assert store.delete_rows("raw", "_offset IN (0, 3)") == 2
 
 
+@pytest.mark.slow
 def test_a_reverted_topic_recognises_its_own_batches_but_not_the_undone_ones(store):
     def write(writer):
         store.topic("t").push_table(pa.table({"n": [4]}), writer_id=writer, batch_id=0)
@@ -245,6 +256,7 @@ def test_a_rebuild_of_a_reverted_table_needs_accept_loss_once_to_undo_a_redactio
     assert numbers(store) == [0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_revert", [False, True])
 def test_a_partition_that_a_replacement_brings_back_follows_its_old_end(store, is_revert):
     topic = create(store, partitions=2)

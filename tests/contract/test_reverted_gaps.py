@@ -34,6 +34,7 @@ def surviving_numbers(topic):
     return topic.read(on_data_loss="skip").read_all()["n"].to_pylist()
 
 
+@pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize("lost_numbers", [(1, 3), (1, 2, 4)])
 def test_revert_keeps_the_gaps(connect, location, lost_numbers):
     with create_with_gaps(connect, location, lost_numbers, partitions=2) as store:
@@ -49,6 +50,7 @@ def test_revert_keeps_the_gaps(connect, location, lost_numbers):
     assert_intact(location)
 
 
+@pytest.mark.slow
 def test_reverted_table_still_reports_its_lost_keys(connect, location):
     with create_with_gaps(connect, location, [1], key="n") as store:
         store.swap_topic(store.draft_topic("t", mode="overwrite"))
@@ -58,6 +60,7 @@ def test_reverted_table_still_reports_its_lost_keys(connect, location):
             topic.table()
 
 
+@pytest.mark.slow
 def test_reverted_base_still_reports_its_lost_keys(connect, location):
     with create_with_gaps(connect, location, [1], key="n") as store:
         store.alter_topic("t", history="1 ms")
@@ -76,6 +79,8 @@ CORRECTIONS = {
 }
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("key", [None, "n"])
 @pytest.mark.parametrize("correction", CORRECTIONS)
 def test_correction_across_a_gap_advises_a_copy_that_works(connect, location, correction, key):

@@ -44,6 +44,7 @@ NESTED: dict[str, tuple[list[Any], list[Any]]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cases", [FLAT, NESTED], ids=["flat", "nested"])
 def test_every_way_to_push_stores_the_same_records(store: jjq.Store, cases: dict[str, Any]) -> None:
     topic = store.create_topic("t", schema={kind: kind for kind in cases}, sync="none")

@@ -39,6 +39,8 @@ def receive(store, start):
         return [delivery.record.value for delivery in channel.receive(9)]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("change", CHANGES)
 def test_saved_offset_gets_every_later_record(store, change):
     topic = store.create_topic("t", sync="none")

@@ -35,6 +35,7 @@ def staged(store: jjq.Store, *each: dict[str, Any]) -> list[jjq.StagedFile]:
         return [jjq.StagedFile.from_json(file.to_json()) for file in stage.finish()]
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("old", "first", "given", "second", "merged"),
     [
@@ -196,6 +197,7 @@ def test_dead_letters_follow_the_schema(store: jjq.Store) -> None:
         assert [each.record.value["n"] for each in channel.receive(10, timeout=30)] == [1, 1, 2**40]
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_evicted_and_restored_segments_are_widened(store: jjq.Store, tmp_path: Path) -> None:
     store.set_cold_store(tmp_path / "bucket")

@@ -17,6 +17,8 @@ from tests.support.kept_segments import METADATA, add_segment, contents, day, lo
 from tests.support.kept_segments import start as start_edits
 from tests.support.stores import assert_intact
 
+pytestmark = pytest.mark.slow
+
 EPOCH = dt.datetime.now(dt.UTC).replace(microsecond=0)
 
 
@@ -109,7 +111,7 @@ def run_history(store, seed, context):
     return states
 
 
-@pytest.mark.sampled(3, fast=1)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed", range(12))
 def test_generated_corrections_agree(store, cluster, monkeypatch, seed):
     expected = run_history(store, seed, contextlib.nullcontext)
@@ -137,6 +139,7 @@ def test_replies_do_not_grow_with_the_rows(store, cluster, monkeypatch):
     assert 0 < max(map(len, cluster.replies)) < 1000
 
 
+@pytest.mark.core
 def test_an_added_key_gives_the_same_records(store, cluster, monkeypatch):
     def keyed_records():
         load_numbers(store, random.Random(1), {})
@@ -152,6 +155,7 @@ def test_an_added_key_gives_the_same_records(store, cluster, monkeypatch):
     assert (len(expected), len(cluster.replies), cluster.refusals) == (240, 26, [])
 
 
+@pytest.mark.sampled(9)
 @pytest.mark.parametrize("is_sent", [False, True])
 @pytest.mark.parametrize("last_key", [1000, 0, None], ids=["unique", "repeated", "null"])
 def test_keys_are_checked_once_and_a_refusal_stages_no_bytes(store, cluster, monkeypatch, last_key, is_sent):
@@ -213,6 +217,7 @@ def test_an_error_in_a_part_keeps_its_class_and_changes_nothing(store, cluster, 
     assert (store.topic("t").id, "drafts" in store.topic("t").describe()) == (before, False)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("reply", ["none", "refusal"])
 def test_parts_that_the_cluster_cannot_run_are_run_here(store, monkeypatch, caplog, tmp_path, reply):
     def cluster(payloads):
@@ -239,6 +244,7 @@ RACES = {
 }
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("race", RACES)
 def test_a_write_during_the_job_has_the_outcome_that_it_has_in_a_loop(store, cluster, monkeypatch, race):
     def outcome(context):

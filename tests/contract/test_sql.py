@@ -27,6 +27,7 @@ def orders(store):
     return topic
 
 
+@pytest.mark.slow
 def test_names_mean_current_rows_or_changes(store, orders, caplog):
     for name in ("sales.orders", "Sales.ORDERS", '"sales.orders"', "topics.sales.orders"):
         assert store.sql(f"FROM {name} ORDER BY id").fetchall() == [(1, 70, None), (3, 5, None)]
@@ -45,6 +46,7 @@ def test_topic_without_a_schema_has_kafkas_columns(store):
     assert row == (b"k", b"v", "raw", 0, 0, 1, None)
 
 
+@pytest.mark.slow
 def test_names_that_differ_in_case_are_never_confused(store):
     for name in ("ab", "AB"):
         store.create_topic(name, schema={"name": str}).push({"name": name})
@@ -54,6 +56,7 @@ def test_names_that_differ_in_case_are_never_confused(store):
     assert store.sql('FROM topics."ab" x, AB y').fetchall() == [("ab", "AB")]
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 @pytest.mark.parametrize("prefix", ["temp", "System", "memory"])
 def test_reserved_prefix_is_refused_with_a_name_that_works(store, prefix):
@@ -114,6 +117,7 @@ def test_all_scans_end_where_the_topic_did_at_the_call(store, orders):
     assert store.sql("SELECT sum(total), count(more) FROM sales.orders").fetchall() == [(6, 0)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", ["widen", "empty"])
 def test_relation_fails_if_its_rows_can_no_longer_be_read(store, orders, change):
     relation = store.sql("SELECT sum(total) FROM sales.orders")
@@ -126,6 +130,7 @@ def test_relation_fails_if_its_rows_can_no_longer_be_read(store, orders, change)
         relation.fetchall()
 
 
+@pytest.mark.slow
 def test_scan_reads_only_the_named_topic_columns_and_rows(store, orders, monkeypatch):
     store.create_topic("total")
     reads, read = [], jjq.Topic.read
@@ -155,6 +160,7 @@ VALUES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("kind", VALUES)
 def test_filters_agree_with_a_duckdb_table(store, kind):
@@ -174,6 +180,7 @@ def test_filters_agree_with_a_duckdb_table(store, kind):
         assert sorted(store.sql(query).fetchall()) == sorted(peer.sql(query).fetchall())
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_writes_are_refused_with_a_call_that_exists(store, orders):
     for statement, call in {
@@ -195,6 +202,7 @@ def test_writes_are_refused_with_a_call_that_exists(store, orders):
     assert len(orders.table()) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_invalid_queries_and_a_missing_extra_are_reported(store, orders, monkeypatch):
     for query in (None, "", "SELEC", "SELECT 1; SELECT 2", "SELECT x FROM sales.orders", "PIVOT sales.orders ON id"):
@@ -206,6 +214,7 @@ def test_invalid_queries_and_a_missing_extra_are_reported(store, orders, monkeyp
         store.sql("SELECT 1")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", [None, "id"])
 def test_gap_of_a_repair_can_be_skipped(tmp_path, key):
     with jjq.open(tmp_path / "damaged") as store:
@@ -259,6 +268,7 @@ def test_commit_to_two_topics_is_seen_completely_or_not_at_all(store, monkeypatc
     assert debited
 
 
+@pytest.mark.slow
 def test_count_reads_no_records(store, orders, monkeypatch):
     topic = store.create_topic("log", sync="none")
     topic.push_many([b"a", b"b", b"c"])
@@ -275,6 +285,7 @@ def test_joins_are_planned_with_the_sizes_of_the_topics(store, orders):
     assert {"789", "5"} <= set(re.findall(r"~(\d+) rows", plan))
 
 
+@pytest.mark.slow
 def test_a_relation_keeps_its_rows_after_a_correction_that_keeps_the_offsets(store):
     store.create_topic("days", schema={"day": int, "run": int}).push_many([{"day": day, "run": 1} for day in (1, 2)])
     store.create_subscriber("days", "keeps-offsets", start="latest").close()

@@ -52,6 +52,7 @@ def test_start_within_the_base_is_refused(store, topic, consume):
     assert [row["id"] for row in take()] == [3]
 
 
+@pytest.mark.slow
 def test_consumer_from_before_the_base_goes_on(store, consume):
     topic = store.create_topic("t", schema={"id": int}, key="id", history="1 day", sync="none")
     topic.push({"id": 1})
@@ -86,6 +87,7 @@ def test_seek_into_the_base_is_refused(store, topic):
     assert subscriber.pop().value["id"] == 3
 
 
+@pytest.mark.slow
 def test_advised_recipe_gets_every_row_beside_a_writer(store, topic, consume):
     stop = threading.Event()
     has_written = threading.Semaphore(0)

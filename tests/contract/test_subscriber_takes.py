@@ -137,6 +137,7 @@ def test_threads_that_pop_from_one_handle_share_the_records(store: jjq.Store) ->
 # --- poll, commit, iteration -----------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_poll_moves_nothing_until_commit(store: jjq.Store, topic: jjq.Topic, reopen: Reopen) -> None:
     mine = store.create_subscriber("letters", "s")
     assert values(mine.poll(3)) == [b"a", b"b", b"c"]

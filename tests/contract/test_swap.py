@@ -98,6 +98,7 @@ def test_swaps_among_writers_lose_no_acknowledged_record(store, reopen):
     assert sorted(values(store)) == sorted(f"{p}{n}".encode() for p, n in itertools.product("ab", range(40)))
 
 
+@pytest.mark.slow
 def test_a_swap_fails_if_the_old_topic_has_changed(store, topic):
     for change in (
         lambda: topic.push(b"e"),
@@ -194,6 +195,7 @@ def test_planned_reads_finish_and_new_ones_fail(store, reopen, topic):
         store.await_records([(topic.id, 0, 4)], 0.01)
 
 
+@pytest.mark.slow
 def test_a_revert_swaps_with_the_last_replaced_topic(store, topic):
     second = replace(store, b"x")
     kept = replace(store, b"y", b"z").describe()["replaced"]

@@ -37,6 +37,7 @@ def reads(monkeypatch):
     return found
 
 
+@pytest.mark.slow
 def test_libraries_read_a_topic_repeatedly_and_see_new_rows(cities):
     expected = ROWS.to_pylist()
     with duckdb.connect() as database:

@@ -9,6 +9,7 @@ from jjq.plans.plan import Append
 from jjq.plans.write_details import with_details
 
 
+@pytest.mark.slow
 def test_optimizing_merges_all_small_segments_of_only_that_topic(store):
     topics = [store.create_topic(name, schema={"n": int}, partitions=2) for name in ("t", "other")]
     for number in range(6):

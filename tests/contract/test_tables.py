@@ -66,6 +66,7 @@ def test_invalid_keys_are_refused(users):
             users.get_many(keys)
 
 
+@pytest.mark.slow
 def test_table_is_reusable(users):
     current = users.table()
     users.delete(1)
@@ -87,7 +88,8 @@ def test_highest_sequence_wins_and_the_later_record_on_a_tie(ordered):
     assert ordered.get(3)["name"] == "again"
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize(
     ("kind", "low", "high"),
     [

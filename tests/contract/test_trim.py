@@ -96,6 +96,7 @@ def test_topic_that_had_a_history_is_refused(store):
         store.alter_topic("t", cleanup_policy="delete", history=None).trim("latest")
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 @pytest.mark.parametrize("grace_us", [None, 0])
 def test_trim_survives_the_loss_of_the_catalog(store, numbers, directory, grace_us):
@@ -146,6 +147,7 @@ def test_trim_starts_again_if_the_topic_is_emptied_meanwhile(store, numbers, loc
     assert_intact(location)
 
 
+@pytest.mark.slow
 def test_trim_runs_beside_pushes_and_maintenance(store, location):
     topic = store.create_topic("busy", timestamps="producer", segment_rows=7, sync="none")
 
@@ -164,6 +166,7 @@ def test_trim_runs_beside_pushes_and_maintenance(store, location):
     assert_intact(location)
 
 
+@pytest.mark.slow
 def test_files_of_one_commit_are_trimmed_separately(store, location):
     topic = store.create_topic("wide", partitions=3, schema={"n": int, "text": str})
     table = pa.table({"n": range(6000), "text": [f"{n:0>400}" for n in range(6000)]})

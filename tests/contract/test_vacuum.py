@@ -48,6 +48,7 @@ def vacuum_until(store, monkeypatch):
     return run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", ["id", None])
 @pytest.mark.always_on("shared")
 def test_deleted_row_is_unreadable_and_in_no_file(store, backend, directory, key):
@@ -80,6 +81,7 @@ def test_deleted_row_is_unreadable_and_in_no_file(store, backend, directory, key
     assert store.verify().problems == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_sealed", [False, True])
 @pytest.mark.parametrize("timestamps", ["broker", "producer"])
 def test_period_begins_within_a_segment(store, backend, directory, vacuum_until, timestamps, is_sealed):
@@ -107,6 +109,7 @@ def test_period_begins_within_a_segment(store, backend, directory, vacuum_until,
     assert store.verify().problems == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, {"key": "id"}, {"key": "id", "timestamps": "producer"}])
 def test_changes_within_the_period_stay(store, settings):
     topic = create(store, **settings)
@@ -119,6 +122,7 @@ def test_changes_within_the_period_stay(store, settings):
     assert names(store.topic("t").read(version=version)) == ["ann", "bob"]
 
 
+@pytest.mark.slow
 def test_only_topics_that_were_replaced_before_the_period_go(store, vacuum_until):
     push(create(store), ann=1, bob=2, cy=3)
     store.delete_rows("t", "id = 1")
@@ -135,6 +139,7 @@ def test_only_topics_that_were_replaced_before_the_period_go(store, vacuum_until
     assert names(store.revert_topic("t").read()) == ["bob", "cy"]
 
 
+@pytest.mark.slow
 def test_recently_replaced_topic_and_restored_copy_lose_their_old_rows(store, backend, directory, vacuum_until):
     topic = create(store, schema=SCHEMA | {"n": int}, key="id", sequence_by="n")
     topic.push({"id": 1, "name": "<ann>", "n": 1})
@@ -161,6 +166,7 @@ def test_compacted_topic_keeps_the_latest_value_of_each_key(store):
     assert topic.read(latest_by_key=True).read_all()["value"].to_pylist() == [b"anna"]
 
 
+@pytest.mark.slow
 def test_compacted_topic_that_was_corrected_within_the_period(store, backend, directory, vacuum_until):
     topic = store.create_topic("t", cleanup_policy="compact", partitions=2, sync="none", compression=None)
     topic.push_many([b"<ann>", b"<bob>", b"<cy>"], keys=["1", "2", "3"])
@@ -204,6 +210,7 @@ def test_lagging_consumers_are_named_and_nothing_changes(store):
     assert len(read_log(topic)) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("remedy", ["revive", "discard"])
 def test_channel_with_a_dead_letter_is_named(store, remedy):
     topic = create(store, key="id")
@@ -227,6 +234,7 @@ def test_channel_with_a_dead_letter_is_named(store, remedy):
     assert len(read_log(topic)) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", ["id", None])
 def test_subscriber_of_a_lagging_stream_is_named(store, key):
     topic = create(store, key=key)
@@ -271,6 +279,7 @@ def test_files_of_other_topics_keep_their_grace_period(store, directory):
     assert files_with(directory, b"<bob>") != []
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_repeat_finishes_an_interrupted_vacuum(store, directory, vacuum_until, monkeypatch):
     topic = create(store, key="id")

@@ -55,6 +55,7 @@ def matches_of(where, rows, exact):
     return matches
 
 
+@pytest.mark.exhaustive
 def test_generated_lists_match_as_their_literals_do(monkeypatch):
     choices = random.Random(1)
     accepted_count = 0
@@ -91,6 +92,8 @@ def test_statistics_rule_out_exactly_the_ranges_without_a_value():
         assert negation.may_match(Bounds(low, low, 0, 2)) == (low not in number_set)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("key", [None, "id"])
 def test_every_call_takes_a_long_list(store, key):
     topic = store.create_topic("t", schema={"id": UUID, "number": int}, partitions=2, key=key)

@@ -12,6 +12,7 @@ from tests.support.versions import create, history, ids, rows, staged
 from tests.support.write_plans import load
 
 
+@pytest.mark.slow
 def test_versions_continue_across_corrections_and_renames(store):
     create(store).push_many(rows(1, 2), partition=1)
     for _ in range(2):
@@ -42,6 +43,7 @@ def test_versions_continue_across_corrections_and_renames(store):
     assert (len(topic.to_pandas(version=1)), topic.scan_polars(version=4).collect().height) == (2, 3)
 
 
+@pytest.mark.slow
 def test_keyed_table_is_read_and_restored_by_version_or_by_its_time(store):
     topic = create(store, key="id")
     topic.push_many(rows(1, 2))
@@ -69,6 +71,7 @@ def test_version_includes_the_pushes_to_partitions_that_its_commit_skips(store):
     assert [found for *_, found in history(topic)] == [list(range(1, n + 1)) for n in range(5)]
 
 
+@pytest.mark.slow
 def test_simultaneous_commits_get_one_version_each(store):
     topic = create(store, properties={"origin": "é \\u0000"})
     with ThreadPoolExecutor(4) as pool:
@@ -78,6 +81,7 @@ def test_simultaneous_commits_get_one_version_each(store):
     assert [(name, len(found)) for name, _, _, found in history(topic)[1:]] == [("append", n) for n in range(1, 9)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("removal", ["trim", "empty", "erase"])
 def test_version_whose_records_are_gone_is_refused(store, removal):
     topic = create(store)
@@ -123,6 +127,7 @@ def test_revert_of_a_load_keeps_a_push_from_before_its_commit(store):
     assert ids(store.revert_topic("t")) == [1]
 
 
+@pytest.mark.slow
 def test_restore_to_offsets_of_a_replaced_topic_is_refused_or_warned_of(store, caplog):
     create(store).push_many(rows(1, 2, 3), partition=0)
     store.overwrite_topic("t", [row | {"_partition": 0} for row in rows(2, 3)])
@@ -134,6 +139,7 @@ def test_restore_to_offsets_of_a_replaced_topic_is_refused_or_warned_of(store, c
     assert ids(store.restore_topic("t", version=refused.value.details["version"])) == [1, 2, 3]
 
 
+@pytest.mark.slow
 def test_time_travel_after_a_revert_reads_the_topic_of_that_time(store):
     create(store, key="id").push_many(rows(1))
     first = moment()
@@ -173,6 +179,7 @@ def test_emptying_does_not_count_the_rows_of_an_earlier_trim(store):
     assert [(version.operation, version.rows_removed) for version in topic.versions(2)] == [("empty", 1), ("trim", 2)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", [None, "id"])
 def test_sql_reads_the_version_of_its_call_after_replacements(store, key):
     create(store, key=key).push_many(rows(1, 2))
@@ -200,6 +207,8 @@ def test_sql_starts_again_if_a_swap_interrupts_its_binding(store, monkeypatch):
     assert store.sql("SELECT id FROM t").fetchall() == [(2,)]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     "options", [{}, {"where": "id > 0"}, {"start": "-1 day"}, {"start": -1, "on_data_loss": "skip"}], ids=str
 )
@@ -220,6 +229,7 @@ def test_read_finishes_if_a_swap_interrupts_its_planning(store, monkeypatch, opt
         topic.read(**options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("setting", [{"retention_segments": 10}, {"retention_segments": 10, "key": "id"}], ids=str)
 def test_closing_a_segment_for_a_swap_is_no_conflict(store, setting):
     with allowing_keyed_retention():
@@ -233,6 +243,7 @@ def test_closing_a_segment_for_a_swap_is_no_conflict(store, setting):
         store.swap_topic(draft)
 
 
+@pytest.mark.slow
 def test_restore_undoes_the_settings_of_a_replacement_but_not_later_ones(store, caplog):
     expected = create(store, comment="Sales", properties={"jjq.partitionedBy": "day"}).config
     store.commit(staged(store, 1, 2))
@@ -273,6 +284,7 @@ def test_restore_keeps_an_added_column_and_records_a_version_only_if_rows_change
     assert topic.versions()[0].operation == "restore"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", [None, "id"])
 def test_newest_version_of_a_listing_has_every_pushed_row(store, key, caplog):
     topic = create(store, key=key)
@@ -294,6 +306,7 @@ def test_listing_that_cannot_write_warns_of_newer_records(store, reopen, caplog)
     assert [record.args for record in caplog.records] == [("t", "3 records")]
 
 
+@pytest.mark.slow
 def test_listings_beside_commits_and_pushes_keep_the_versions_in_order(store):
     topic = create(store)
 

@@ -39,6 +39,7 @@ def test_batch_limit_counts_values_and_not_buffers(store):
     assert len(topic.push_table(frame.slice(500, 10))) == 10
 
 
+@pytest.mark.slow
 def test_stage_takes_a_large_view_column(store):
     topic = store.create_topic("t")
     values = [b"%01000d" % n for n in range(5000)]

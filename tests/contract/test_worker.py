@@ -11,9 +11,12 @@ import jjq
 from tests.support.consumer_loops import When, jobs, reasons, run
 from tests.support.shared import wait_until
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["run"]
 
 
+@pytest.mark.sampled(1)
 def test_backlog_is_handled_once_with_few_requests(store, run, monkeypatch):
     channel, seen, requests = jobs(store, 1000), [], []
     for name in ("_receive", "_settle"):
@@ -47,6 +50,7 @@ def test_outcome_of_the_handler_settles_the_delivery(store, run, caplog):
     assert len([each for each in caplog.records if each.name == "jjq.worker" and each.exc_info]) == 4
 
 
+@pytest.mark.sampled(1)
 def test_clean_restarts_use_no_attempts(store, run):
     channel, seen = jobs(store, 100, max_attempts=2), []
     for restart in range(1, 6):
@@ -71,7 +75,7 @@ def test_concurrency_is_reached_and_not_exceeded(store, run):
     assert (max(counts), channel.counts().acked) == (3, 12)
 
 
-@pytest.mark.slow
+@pytest.mark.sampled(1)
 def test_long_job_is_touched_until_it_finishes_in_the_grace_period(store, run):
     channel, stop, stolen = jobs(store, 1, ack_timeout=1), threading.Event(), []
 
@@ -94,7 +98,7 @@ def test_thread_is_not_touched_beyond_its_time_limit(store):
     assert [each.attempts for each in stolen] == [2]
 
 
-@pytest.mark.slow
+@pytest.mark.sampled(1)
 def test_jobs_behind_a_slow_one_go_to_another_worker(store, run, monkeypatch):
     monkeypatch.setattr("jjq.api.consume.worker._AHEAD_S", 3600.0)  # all of them, however slow the machine is
     channel, stolen = jobs(store, 20), []
@@ -151,6 +155,7 @@ def test_thread_that_outlasts_the_grace_period_is_left_in_flight(store):
     done.set()
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_signal_stops_the_worker_and_reaches_the_handler_of_the_program(store, run, number):
     channel, heard = jobs(store, 3), []
@@ -192,6 +197,7 @@ def test_outages_are_outlasted_and_other_errors_are_raised(store, run, monkeypat
         run(channel, handle, stop=When(lambda: False))
 
 
+@pytest.mark.core
 def test_exit_in_a_handler_ends_the_worker(store):
     channel = jobs(store, 2)
 
@@ -203,6 +209,7 @@ def test_exit_in_a_handler_ends_the_worker(store):
     assert (channel.counts().requeued, channel.counts().acked) == (1, 0)
 
 
+@pytest.mark.core
 def test_unusable_handlers_and_settings_lose_no_job(store):
     channel = jobs(store, 1, max_in_flight=4)
 
@@ -234,6 +241,7 @@ def test_last_attempts_after_a_lost_consumer_run_one_at_a_time(store, run):
     assert (held, sorted(seen)) == ([1] * 6, [(n, 2) for n in range(6)])
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("ordered", [False, True])
 @pytest.mark.parametrize("is_released", [False, True])
 def test_last_attempt_after_a_lost_consumer_waits_for_running_jobs(store, run, ordered, is_released, monkeypatch):
@@ -260,7 +268,7 @@ def test_last_attempt_after_a_lost_consumer_waits_for_running_jobs(store, run, o
     assert (beside, channel.counts().acked, channel.counts().dead) == ([0], 2, 0)
 
 
-@pytest.mark.slow
+@pytest.mark.sampled(1)
 def test_last_attempt_after_a_lost_consumer_does_not_wait_for_a_long_job(store, run):
     channel, suspect_ran = jobs(store, 2, max_attempts=2, ack_timeout=1), threading.Event()
     lost, was_beside = store.channel("jobs", "work"), []
@@ -277,6 +285,7 @@ def test_last_attempt_after_a_lost_consumer_does_not_wait_for_a_long_job(store, 
     assert was_beside == [True]
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("is_lost", [False, True])
 def test_last_attempt_that_its_handler_keeps_releasing_does_not_block_other_jobs(store, run, is_lost):
     channel, attempts = jobs(store, 4, max_attempts=2), []
@@ -294,6 +303,7 @@ def test_last_attempt_that_its_handler_keeps_releasing_does_not_block_other_jobs
     assert (channel.counts().acked, set(attempts) - {2}) == (4, set())
 
 
+@pytest.mark.sampled(1)
 def test_last_attempts_after_failures_run_together(store, run):
     channel, together = jobs(store, 3, max_attempts=2), threading.Barrier(3)
     channel.requeue_many(channel.receive(3))
@@ -311,6 +321,7 @@ def test_last_attempt_after_a_lost_consumer_is_acknowledged_before_the_next_star
     assert acked == [0, 1, 2]  # otherwise, a crash of the next job would make a finished one a dead letter
 
 
+@pytest.mark.core
 @pytest.mark.embedded
 def test_job_that_other_code_cancels_is_retried(store):
     channel, attempts = jobs(store, 1), []
@@ -342,6 +353,7 @@ def test_job_that_is_cancelled_before_its_first_step_uses_no_attempt(store):
     assert (attempts, channel.counts().returned) == ([1], 0)
 
 
+@pytest.mark.core
 @pytest.mark.embedded
 def test_second_interrupt_ends_the_grace_period(store):
     channel, heard, done = jobs(store, 1), threading.Semaphore(0), threading.Event()

@@ -18,6 +18,8 @@ from jjq.api.consume import runners
 from tests.support.consumer_loops import When, jobs, reasons, run  # noqa: F401
 from tests.support.shared import wait_until
 
+pytestmark = pytest.mark.slow
+
 
 def finish_elsewhere(store, count):
     with store.channel("jobs", "work") as other:
@@ -47,6 +49,7 @@ def test_late_job_starts_once_a_touch_confirms_its_lease(store, run, monkeypatch
     assert (seen, channel.counts().acked) == ([1], 1)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.embedded
 def test_worker_that_is_cut_off_starts_no_job_that_it_received_ahead(store, run, monkeypatch):
     monkeypatch.setattr("jjq.api.consume.worker._AHEAD_S", 3600.0)
@@ -215,6 +218,7 @@ def test_task_does_not_start_a_job_that_lost_its_lease_while_the_loop_was_blocke
     assert seen == [0, 3]
 
 
+@pytest.mark.core
 @pytest.mark.embedded
 def test_task_does_not_start_a_job_after_the_worker_was_stopped(store):
     channel, stop = jobs(store, 3), threading.Event()

@@ -12,6 +12,7 @@ from jjq.plans.plan import Append, ChangeRows, WriterBatch, plan_append
 from tests.support.write_plans import create, failed_precondition, load, start, table
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("day", [None, 2])
 def test_of_overlapping_overwrites_only_one_commits(store, day):
     topic = create(store)
@@ -22,6 +23,7 @@ def test_of_overlapping_overwrites_only_one_commits(store, day):
     assert table(topic) == [(results.index(None), 2)]
 
 
+@pytest.mark.slow
 def test_appends_and_disjoint_overwrites_do_not_conflict(store):
     topic = create(store)
     commits = [load(store, n, (n, n)) for n in range(1, 5)]
@@ -31,7 +33,7 @@ def test_appends_and_disjoint_overwrites_do_not_conflict(store):
     assert table(topic) == [(base + n, n) for base in (0, 10) for n in range(1, 5)]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_an_overlap_is_found_behind_many_other_overwrites(store):
     create(store)
     commits = load(store, 1, (100, 1)), load(store, 99, (99, 99))
@@ -40,6 +42,7 @@ def test_an_overlap_is_found_behind_many_other_overwrites(store):
     assert list(map(failed_precondition, commits)) == ["no_overlapping_overwrite", None]
 
 
+@pytest.mark.slow
 def test_a_swap_names_the_precondition_that_failed(store):
     topic = create(store, key=None)
     for name, change in {
@@ -54,6 +57,7 @@ def test_a_swap_names_the_precondition_that_failed(store):
     assert table(store.topic("t")) == [(7, 7)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lookup_keys", [0, 10])
 def test_an_insert_needs_a_free_key_unless_it_is_a_repeat(store, monkeypatch, lookup_keys):
     monkeypatch.setattr(inserts, "_LOOKUP_KEYS", lookup_keys)
@@ -137,6 +141,7 @@ def test_a_new_application_can_write_several_tables_at_once(store):
     assert list(map(table, topics)) == [[(1, 1)]] * 4
 
 
+@pytest.mark.slow
 def test_an_applications_batches_outlast_corrections_and_a_rename_but_not_their_table(store):
     for name in "ab":
         create(store, name, key=None)

@@ -159,6 +159,7 @@ def test_stage_exit_keeps_the_original_error_if_the_store_is_closed(store: jjq.S
         left()
 
 
+@pytest.mark.slow
 def test_write_after_an_interrupted_stage_write_is_complete_or_refused(store: jjq.Store) -> None:
     topic, stage_type = store.create_topic("t"), type(store.stage())
     write = (stage_type.write.__code__, stage_type._write.__code__)
@@ -189,6 +190,7 @@ def test_write_after_an_interrupted_stage_write_is_complete_or_refused(store: jj
 
 
 # Large inputs are flushed before the stage ends.
+@pytest.mark.slow
 @pytest.mark.parametrize("rows", [2, 100_000], ids=["few rows", "many rows"])
 def test_columns_may_be_added_while_rows_are_staged(store: jjq.Store, rows: int) -> None:
     before = store.create_topic("t", schema=pa.schema([("a", pa.int64())]))

@@ -30,6 +30,8 @@ from tests.support.shared import wait_until
 from tests.support.stores import assert_intact, flip, paths, roll, tables
 from tests.support.tiers import sample
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def path(place):
@@ -84,7 +86,6 @@ def contents(path):
     return {each: each.read_bytes() for each in path.rglob("*") if each.is_file()}
 
 
-@pytest.mark.slow
 def test_backup_copies_only_what_changed(store, path, copy):
     calls = []
     first = backup(store, copy, lambda *call: calls.append(call[:2]))
@@ -97,7 +98,6 @@ def test_backup_copies_only_what_changed(store, path, copy):
     assert state(copy) == state(path)
 
 
-@pytest.mark.slow
 def test_deleted_data_leaves_the_backup_and_unknown_files_stay(store, path, copy):
     backup(store, copy)
     change_everything(store)
@@ -109,7 +109,6 @@ def test_deleted_data_leaves_the_backup_and_unknown_files_stay(store, path, copy
     assert len(list((copy / "topics").iterdir())) == 2
 
 
-@pytest.mark.slow
 def test_catalog_of_a_backup_can_be_rebuilt(store, path, copy):
     backup(store, copy)
     change_everything(store)
@@ -119,8 +118,8 @@ def test_catalog_of_a_backup_can_be_rebuilt(store, path, copy):
     assert state(copy) == state(path)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("earlier", ["none", "backup", "restored"])
-@pytest.mark.slow
 def test_killed_backup_leaves_the_previous_or_the_new_one(store, path, copy, place, earlier):
     copy.mkdir()
     before = state(path)
@@ -195,6 +194,7 @@ def test_failed_run_is_resumed_and_its_obsolete_files_go_first(store, path, copy
     assert state(copy) == state(path)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "pattern", ["topics/*/*/*.arrow", "topics/*/*/*.arrows", "topics/*/*/*.index", "objects/*/*", "catalog.db"]
 )
@@ -265,6 +265,7 @@ def no_sqlite_locks(monkeypatch, copy, stack):
     monkeypatch.setattr(sqlite, "_FIRST_WAIT_MS", 1)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("restrict", [nfs_locks, no_chmod, lost_and_found, no_sqlite_locks])
 def test_backup_and_restore_on_other_file_systems(store, path, copy, place, monkeypatch, restrict):
     (path / "tokens.json").write_text("{}")
@@ -307,7 +308,6 @@ def test_changes_during_a_backup_are_included_together_or_not_at_all(store, path
     assert state(copy) == (state(path) if maintain else before)
 
 
-@pytest.mark.slow
 def test_backups_beside_writers_and_maintenance_have_whole_commits(store, path, copy):
     stop, acknowledged = threading.Event(), [0]
     for name in "abc":
@@ -342,6 +342,7 @@ def test_backups_beside_writers_and_maintenance_have_whole_commits(store, path, 
         each.result()
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("pattern", ["topics/*/*/*.arrow", "topics/*/*/*.arrows", "topics/*/*/*.index", "objects/*/*"])
 @pytest.mark.parametrize("missing", [False, True])
 def test_damage_in_the_store_keeps_the_previous_backup(store, path, copy, pattern, missing):
@@ -368,6 +369,7 @@ def test_following_the_advice_restores_the_rest_of_a_damaged_backup(store, place
         assert restored.topic("t").read(on_data_loss="skip").read_all().num_rows == 2
 
 
+@pytest.mark.core
 def test_truncated_active_index_is_not_taken_for_the_end(store, path, copy):
     topic = store.create_topic("cut")
     for value in (b"a", b"b", b"c"):
@@ -378,7 +380,6 @@ def test_truncated_active_index_is_not_taken_for_the_end(store, path, copy):
         backup(store, copy)
 
 
-@pytest.mark.slow
 def test_files_deleted_from_a_backup_are_copied_again(store, path, copy):
     backup(store, copy)
     for each in paths(copy, "*.arrow*"):
@@ -387,6 +388,7 @@ def test_files_deleted_from_a_backup_are_copied_again(store, path, copy):
     assert state(copy) == state(path)
 
 
+@pytest.mark.core
 def test_records_that_a_power_cut_left_unindexed_are_copied(path, copy):
     with jjq.open(path, maintenance=False) as store:
         for value in (b"a", b"b", b"c"):
@@ -402,6 +404,7 @@ def test_records_that_a_power_cut_left_unindexed_are_copied(path, copy):
         assert_intact(restored)
 
 
+@pytest.mark.core
 def test_directories_with_other_data_are_refused(store, path, copy, place):
     backup(store, copy)
     store.close()
@@ -449,8 +452,8 @@ def test_restored_store_keeps_bases_consumers_writers_and_tokens(store, path, co
         assert_intact(restored)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("first", ["copy", "later"])
-@pytest.mark.slow
 def test_checkpoint_of_one_restored_store_reports_the_loss_in_the_next(path, copy, place, first):
     with jjq.open(path, maintenance=False) as store:
         store.create_topic("t").push(b"saved")

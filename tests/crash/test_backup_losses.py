@@ -55,6 +55,8 @@ def refused_range(path, copy):
     return raised.value.topic, raised.value.asked, raised.value.earliest
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("catalog", ["intact", "lost before", "lost after"])
 @pytest.mark.parametrize("number", range(3))
 def test_records_that_a_repair_gave_up_are_kept(path, copy, number, catalog):
@@ -73,6 +75,7 @@ def test_records_that_a_repair_gave_up_are_kept(path, copy, number, catalog):
     assert refused_range(path, copy) == ("t", number * 1000, (number + 1) * 1000)
 
 
+@pytest.mark.slow
 def test_rows_that_a_damaged_base_lost_are_kept(place, copy):
     with jjq.open(path := place / "keyed", maintenance=False) as store:
         store.create_topic("t", schema={"n": int}, key="n", history="1 day", compression=None).push_table(
@@ -88,6 +91,7 @@ def test_rows_that_a_damaged_base_lost_are_kept(place, copy):
     assert refused_range(path, copy) == ("t", 0, 1000)
 
 
+@pytest.mark.slow
 def test_topic_that_was_lost_with_the_catalog_is_kept(path, copy):
     (directory,) = (path / "topics").iterdir()
     load(path, "other")
@@ -98,6 +102,7 @@ def test_topic_that_was_lost_with_the_catalog_is_kept(path, copy):
     assert refused_range(path, copy) == ("t", 0, 1000)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("later_loads", [0, 2])
 @pytest.mark.parametrize("restore", [restore_backup, shutil.copytree])
 @pytest.mark.parametrize("lost", [("t", 1000, 2000), ("new", 0, 1000)])
@@ -162,6 +167,7 @@ def test_topic_that_a_restore_turned_back_into_a_draft_is_kept(path, copy, place
     assert refused_range(path, copy) == ("t", 1000, 1001)
 
 
+@pytest.mark.slow
 def test_large_object_that_was_lost_with_the_catalog_is_kept(path, copy):
     with jjq.open(path, maintenance=False) as store:
         topic = store.create_topic("files")
@@ -186,6 +192,7 @@ def test_cold_restore_accepts_the_root_of_a_new_disk(path, place):
     assert records(place / "disk") == records(path)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("earlier", ["nothing", "restore", "rebuild"])
 @pytest.mark.slow
 def test_deliberate_deletions_reach_every_backup(path, copy, place, earlier):
@@ -234,6 +241,7 @@ def test_damaged_provenance_stops_neither_repair_nor_backup(path, copy, place):
     assert records(place / "next") == records(path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("added", ["topic", "partition"])
 def test_reversed_backup_keeps_what_a_restored_store_added_without_records(path, copy, added):
     backup(path, copy)

@@ -44,6 +44,7 @@ def repair(path, pattern="catalog.db*"):
     assert recovery.repair(path).rebuilt
 
 
+@pytest.mark.slow
 def test_killed_correction_has_all_bitmaps_or_leaves_none(path, tmp_path):
     for number in itertools.count(1, by_tier(default=11, full=1)):
         copy = copy_store(path, tmp_path / str(number))
@@ -72,6 +73,7 @@ def back_up_catalog(store):
     store.context.catalog.backup(store.path / "catalog.backup.db")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("moment", ["before", "during", "after", "never"])
 def test_repair_keeps_the_bitmaps_only_from_a_backup_after_the_swap(path, before_swap, moment):
     (path / "catalog.backup.db").unlink()

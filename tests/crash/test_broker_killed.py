@@ -153,6 +153,7 @@ def test_writer_commit_is_applied_once(amid: Amid) -> None:
     assert amid.here.topic("t").offsets()[0].end == 2
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("kills", "sync"),
     [
@@ -161,7 +162,6 @@ def test_writer_commit_is_applied_once(amid: Amid) -> None:
         pytest.param(50, "none", marks=[pytest.mark.soak, pytest.mark.timeout(900)]),
     ],
 )
-@pytest.mark.sampled(1)
 def test_acknowledged_records_are_stored_once_despite_repeated_broker_kills(
     tmp_path: Path, kills: int, sync: str
 ) -> None:

@@ -74,7 +74,7 @@ def errors(ledgers):
     return {ledger.kind: ledger.errors[:2] for ledger in ledgers if ledger.errors}
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("kinds", [Consumers.KINDS, Consumers.UNKNOWN, ()], ids=["consumers", "marked", "renumbered"])
 @pytest.mark.parametrize("backend", ["directory", "shared"])
 def test_every_ledger_agrees_with_the_table(request, tmp_path, monkeypatch, backend, kinds):

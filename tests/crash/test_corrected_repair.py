@@ -25,6 +25,7 @@ def test_the_offsets_survive_a_repair_without_a_backup(tmp_path):
         assert stored(store) == [(5, 1)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("erases", [False, True])
 def test_consumers_move_to_the_successor(tmp_path, erases):
     with jjq.open(tmp_path, maintenance=False) as store:
@@ -51,6 +52,7 @@ def test_consumers_move_to_the_successor(tmp_path, erases):
             assert file.read() == b"photo"
 
 
+@pytest.mark.slow
 def test_a_pipe_moves_to_the_successors_of_its_topics(tmp_path):
     with jjq.open(tmp_path, maintenance=False) as store:
         store.create_topic("raw").push_many(map(json.dumps, rows(0, 1, 2)))

@@ -19,6 +19,7 @@ from tests.support.tiers import by_tier
 from tests.support.versions import rebuild
 
 
+@pytest.mark.slow
 def test_a_killed_correction_changes_all_or_nothing_and_leaves_no_link(tmp_path):
     with jjq.open(tmp_path / "store", maintenance=False) as store:
         load(store, 3)
@@ -65,6 +66,8 @@ def test_kept_segments_survive_a_power_cut_after_the_correction(tmp_path, monkey
         assert_intact(store)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("has_consumers", [True, pytest.param(False, marks=pytest.mark.slow)])
 def test_a_killed_swap_keeps_the_carried_records_and_the_positions(tmp_path, has_consumers):
     def stored(store):

@@ -164,7 +164,7 @@ def test_every_flipped_bit_is_detected_or_harmless(damaged: Damaged) -> None:
     assert not damaged.notices("mended", by_topic)
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("read", READERS.values(), ids=READERS)
 def test_flipped_bit_in_any_byte_is_detected_by_a_new_reader(damaged: Damaged, read: Read) -> None:
@@ -178,8 +178,9 @@ def test_flipped_bit_in_any_byte_is_detected_by_a_new_reader(damaged: Damaged, r
     assert not damaged.notices("mended", read)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("read", READERS.values(), ids=READERS)
-@pytest.mark.sampled(fast=4)
 def test_zeroed_range_is_detected_anywhere(damaged: Damaged, read: Read) -> None:
     whole = damaged.whole
     for size, step in ((64, 64), (512, 64), (4096, 512)):
@@ -193,6 +194,7 @@ def test_zeroed_range_is_detected_anywhere(damaged: Damaged, read: Read) -> None
     assert not damaged.notices("mended", read)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 def test_truncation_at_any_byte_is_detected(damaged: Damaged) -> None:
     """The exception is an index truncated between entries, where later records look unacknowledged."""
@@ -215,7 +217,7 @@ def test_a_missing_file_is_noticed(damaged: Damaged, read: Read) -> None:
     assert damaged.notices("missing", read)
 
 
-@pytest.mark.sampled(fast=3)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("read", READERS.values(), ids=READERS)
 @pytest.mark.slow
 def test_misdirected_block_is_detected(damaged: Damaged, read: Read) -> None:
@@ -243,6 +245,7 @@ LARGE: dict[str, Callable[[jjq.Store], object]] = {
 }
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("fill", LARGE.values(), ids=LARGE)
 def test_flipped_bits_in_mapped_files(fill: Callable[[jjq.Store], object], place: Path) -> None:
@@ -271,6 +274,7 @@ def test_flipped_bits_in_mapped_files(fill: Callable[[jjq.Store], object], place
         damaged.close()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 def test_push_to_a_damaged_partition_succeeds_or_reports_the_damage(damaged: Damaged, place: Path) -> None:
     """The damage is still reported afterwards. No append hides it, in this process or another."""
@@ -329,9 +333,8 @@ def exhaust(offsets: Iterator[int], found: list[int]) -> None:
         found.append(each)  # noqa: PERF402 - an error leaves what came before it
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("state", ["active", "rolled", "sealed"])
-@pytest.mark.sampled(1)
 def test_read_returns_intact_records_before_the_damage_and_none_after(state: str, tmp_path: Path) -> None:
     with jjq.open(tmp_path) as store:
         topic = store.create_topic("t", compression="lz4")

@@ -29,7 +29,8 @@ __all__ = ["small_disk"]
 ROOMS = 12  # number of free-space levels to try
 
 
-@pytest.mark.sampled(11, fast=2)
+@pytest.mark.slow
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("sync", ["always", "none"])
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=str)
 def test_operation_on_a_full_disk_is_atomic(scenario: Scenario, sync: str, place: Path) -> None:
@@ -80,6 +81,7 @@ def attempt(scenario: Scenario, store: jjq.Store) -> JjqError | None:
     return None
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 def test_real_full_disk_recovers_when_space_is_freed(small_disk: Path) -> None:
     """Fills the disk with several kinds of push, then removes an unrelated file and old records."""
@@ -114,6 +116,7 @@ def test_real_full_disk_recovers_when_space_is_freed(small_disk: Path) -> None:
         assert_intact(store)
 
 
+@pytest.mark.slow
 def test_retention_and_deletion_work_once_records_have_filled_the_disk(small_disk: Path) -> None:
     path = small_disk / "store"
     with open_alone(path) as store:

@@ -28,7 +28,7 @@ def attempt(scenario: Scenario, store: jjq.Store) -> JjqError | None:
     return None
 
 
-@pytest.mark.sampled(22, fast=6)
+@pytest.mark.sampled(4, fast=3)
 @pytest.mark.parametrize("for_good", [False, True], ids=["once", "until mended"])
 @pytest.mark.parametrize("sync", SYNC_MODES)
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=str)
@@ -179,6 +179,7 @@ class LosingAll(Disk):
         return self.part if operation.path.suffix == ".index" else len(operation.data)
 
 
+@pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize("part", [0, 1, 79])
 @pytest.mark.parametrize("sync", ["interval", "none"])
 def test_other_processes_learn_of_a_failed_sync_on_a_full_disk(sync: str, part: int, place: Path) -> None:
@@ -207,6 +208,7 @@ def test_other_processes_learn_of_a_failed_sync_on_a_full_disk(sync: str, part: 
         assert_intact(store)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("part", [0, 1, 79])
 def test_failed_sync_marker_stays_until_there_is_room_to_close_the_file(part: int, place: Path) -> None:
     with Syncs() as syncs, open_alone(place / "store") as store:

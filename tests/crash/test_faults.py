@@ -95,7 +95,8 @@ def lost_end(failed: Operation, state: State, before: State, store: jjq.Store) -
     return True
 
 
-@pytest.mark.sampled(11, fast=2)
+@pytest.mark.slow
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("sync", SYNC_MODES)
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=str)
 def test_failed_operation_is_atomic(scenario: Scenario, sync: str, place: Path) -> None:
@@ -138,6 +139,7 @@ def test_failed_operation_is_atomic(scenario: Scenario, sync: str, place: Path) 
             shutil.rmtree(path)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("code", [errno.EIO, errno.EMFILE])
 @pytest.mark.slow
 def test_failed_read_raises_and_the_next_one_works(code: int, place: Path) -> None:

@@ -41,6 +41,8 @@ def test_invalid_store_identity_is_refused_and_replaced(path: Path, text: str) -
         assert_intact(store)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("statement", "value"),
     [

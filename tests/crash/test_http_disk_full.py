@@ -17,6 +17,7 @@ def kubernetes_probe_paths():
     return [container[probe]["httpGet"]["path"] for probe in ("livenessProbe", "readinessProbe")]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 def test_health_fails_on_a_full_disk_and_recovers_when_space_is_freed(
     small_disk: Path, monkeypatch: pytest.MonkeyPatch

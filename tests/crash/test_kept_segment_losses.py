@@ -46,6 +46,8 @@ def refuse(*_):
     raise OSError(errno.EPERM, "refused")
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("is_erased", [False, True])
 @pytest.mark.parametrize("is_maintained", [False, True])
 def test_repair_uses_the_object_from_before_a_correction(store, tmp_path, is_erased, is_maintained):
@@ -61,6 +63,8 @@ def test_repair_uses_the_object_from_before_a_correction(store, tmp_path, is_era
     assert rows_in(store.path)["n"].to_pylist() == [*range(ROWS)] * 2
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("state", ["sealed", "active", "corrected again", "rebuilt"])
 def test_a_backup_keeps_rows_that_a_corrected_topic_lost(store, tmp_path, state):
     topic = load(store, 1)
@@ -86,6 +90,7 @@ def test_a_backup_keeps_rows_that_a_corrected_topic_lost(store, tmp_path, state)
     recovery.backup(store.path, tmp_path / "backup")
 
 
+@pytest.mark.slow
 def test_a_loss_of_rows_that_the_backup_never_had_does_not_block_it(store, tmp_path):
     load(store, 2)
     recovery.backup(store, tmp_path / "backup")
@@ -97,6 +102,7 @@ def test_a_loss_of_rows_that_the_backup_never_had_does_not_block_it(store, tmp_p
     assert recovery.backup(store.path, tmp_path / "backup").topics == 2
 
 
+@pytest.mark.slow
 def test_a_backfill_uploads_and_backs_up_each_new_file_once(store, tmp_path, monkeypatch):
     store.set_cold_store(tmp_path / "bucket")
     load(store, 7)
@@ -114,6 +120,7 @@ def test_a_backfill_uploads_and_backs_up_each_new_file_once(store, tmp_path, mon
     assert distinct_files(tmp_path / "from backup") == distinct_files(tmp_path / "backup") <= 7 + 6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["no links", "damaged"])
 def test_a_backup_copies_a_file_that_it_cannot_share(store, tmp_path, monkeypatch, fault):
     first = Path(load(store, 2).segments()[0].path).relative_to(store.path)

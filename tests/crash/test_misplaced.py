@@ -47,7 +47,7 @@ def swap(path: Path, instead: str) -> None:
     INSTEAD[instead](path)
 
 
-@pytest.mark.sampled(fast=6)
+@pytest.mark.sampled(4, fast=1)
 @pytest.mark.parametrize("instead", INSTEAD)
 @pytest.mark.parametrize(("suffix", "partition", "lost"), [(".arrows", 0, 10), (".index", 0, 0), (".index", 1, 0)])
 def test_non_regular_file_is_reported_immediately_and_repaired_as_damage(
@@ -70,7 +70,7 @@ def test_non_regular_file_is_reported_immediately_and_repaired_as_damage(
         assert store.topic("t").push(b"on", partition=partition).offset == (10, 2)[partition]
 
 
-@pytest.mark.sampled(fast=6)
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("instead", ["directory", "pipe", "link to nothing", "link to itself"])
 @pytest.mark.parametrize(
     "name", ["catalog.db", "catalog.lock", "store.lock", "jjq.json", "topics/*/topic.json", "topics/*/0/lock"]

@@ -31,6 +31,7 @@ def check_goes_on(store: jjq.Store, monkeypatch: pytest.MonkeyPatch) -> None:
     assert (store.list_objects(), kept(store)) == ([], [])
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("part", [0.0, 0.5])
 def test_push_killed_at_any_step_leaks_no_object(part: float, place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -66,6 +67,7 @@ def test_missing_object_is_reported_even_if_the_push_died_after_its_record(place
     assert said > 1
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("for_good", [False, True], ids=["once", "until mended"])
 def test_push_that_fails_at_any_step_leaks_no_object(
@@ -83,6 +85,7 @@ def test_push_that_fails_at_any_step_leaks_no_object(
     assert number > 10
 
 
+@pytest.mark.slow
 def test_record_of_a_failed_push_that_appears_after_a_reboot_has_its_object(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -52,6 +52,8 @@ def copy_twice(place, earlier, later):
     return copy, expected
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("later", [commit, append, compact, add_partition, rename, add_column])
 def test_copy_with_a_stale_write_ahead_log_is_recovered(place, later):
     copy, expected = copy_twice(place, lambda store: commit(store, 0), later)
@@ -111,6 +113,8 @@ def stored_objects(path):
     return {each.read_bytes() for each in path.glob("objects/*/*")}
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("catalog", ["lost", "lost with its backup", "outdated"])
 def test_repair_restores_recent_large_objects(place, catalog):
     path = place / "store"

@@ -304,6 +304,7 @@ def cut_everywhere(
     assert len(seen) > 20
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("sync", SYNC_MODES)
 def test_store_recovers_from_a_power_cut_at_any_point(sync: str, place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -330,8 +331,7 @@ def test_store_recovers_from_many_power_cuts_at_any_point(
     cut_everywhere(place, sync, monkeypatch, some=by_soak(default=2, long=20), verify_each=1)
 
 
-@pytest.mark.sampled(1)
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("sync", SYNC_MODES)
 def test_a_second_power_cut_during_recovery_changes_nothing(
     sync: str, place: Path, monkeypatch: pytest.MonkeyPatch
@@ -357,6 +357,7 @@ def test_a_second_power_cut_during_recovery_changes_nothing(
     assert cuts > 50
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("sync", SYNC_MODES)
 def test_read_only_store_reads_the_same_after_a_power_cut(

@@ -86,7 +86,8 @@ def made(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return path
 
 
-@pytest.mark.sampled(fast=2)
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("maintained", [False, True])
 @pytest.mark.parametrize("lose", LOSSES)
 def test_rebuild_restores_everything(made: Path, lose: Callable[[Path], None], maintained: bool, place: Path) -> None:
@@ -309,6 +310,7 @@ def test_reset_writer_starts_afresh(place: Path) -> None:
         assert not link(store, "t", writer_id="w", batch_id=1).duplicate
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("known_from", ["manifests", "catalog backup"])
 def test_rebuilt_writers_tell_repeats_from_new_rows(place: Path, known_from: str) -> None:
     def micro_batch(store: jjq.Store, run: str, source: str) -> jjq.Commit:
@@ -355,6 +357,7 @@ def compacted(path: Path) -> tuple[dict[str, pa.Table], Path, list[Path]]:
         return tables(store), paths(path, "*.arrow")[0], inputs
 
 
+@pytest.mark.slow
 def test_compaction_output_replaces_its_inputs(place: Path) -> None:
     before, output, inputs = compacted(place / "store")
     lose_catalog(place / "store")

@@ -117,6 +117,7 @@ def make_grown(path: Path) -> dict[str, pa.Table]:
         return tables(store)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("lose", [lose_catalog, damage_catalog, empty_catalog])
 @pytest.mark.parametrize("known", [True, False])
 @pytest.mark.slow

@@ -82,6 +82,7 @@ def test_recovery_from_an_outdated_catalog_keeps_the_later_records(written, tmp_
     assert b"later" in data.read_bytes()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("state", ["active", "rolled"])
 def test_repair_corrects_the_times_that_an_older_recovery_indexed(written, tmp_path, monkeypatch, state):

@@ -32,6 +32,8 @@ def rebuilt(path):
     return jjq.open(path, maintenance=False)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("cold", [False, True])
 def test_no_file_or_refreshed_backup_keeps_the_values(tmp_path, cold):
     path = tmp_path / "store"
@@ -53,6 +55,7 @@ def test_no_file_or_refreshed_backup_keeps_the_values(tmp_path, cold):
         assert_intact(store)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cold", [False, True])
 def test_no_file_of_a_replaced_topic_or_dead_letter_keeps_the_values(tmp_path, cold):
     path = tmp_path / "store"
@@ -109,6 +112,7 @@ def test_nested_values_and_the_padding_of_other_segments_are_erased(tmp_path):
     assert files_with("user-3", tmp_path) == []
 
 
+@pytest.mark.slow
 def test_recovery_within_the_grace_period_takes_the_last_copy(tmp_path):
     url, users = (tmp_path / "bucket").as_uri(), range(5)
     with jjq.open(tmp_path / "store", maintenance=False) as store:

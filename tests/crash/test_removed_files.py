@@ -283,6 +283,7 @@ def test_lock_of_a_moved_directory_permits_no_changes(
         assert_intact(again)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sync", ["interval", "none"])
 def test_unsynced_pushes_detect_the_removal_soon(store: jjq.Store, sync: str) -> None:
     topic, _ = begin(store, sync)
@@ -321,6 +322,7 @@ with jjq.open(sys.argv[1], read_only=True) as store:
 """
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("state", ["sealed", "rolled", "active"])
 @pytest.mark.slow
 def test_truncated_file_is_reported_as_damage_without_crashing_its_reader(
@@ -392,6 +394,7 @@ sys.exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
 """
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="looks into /proc")
 @pytest.mark.parametrize("fate", ["removed", "emptied", "copied"])
 @pytest.mark.slow

@@ -44,6 +44,7 @@ def make(path: Path) -> dict[str, pa.Table]:
 HOLD = "import sys, jjq; store = jjq.open(sys.argv[1], maintenance=False); print(flush=True); sys.stdin.read()"
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="the system does not tell who has a file open")
 def test_process_that_blocks_repair_is_named(place: Path) -> None:
     path = place / "store"
@@ -208,6 +209,7 @@ def test_wrong_catalog_row_is_corrected(made: Any, place: Path) -> None:
     check_repaired(path, before, report, ENDS)
 
 
+@pytest.mark.slow
 def test_damaged_durable_records_are_lost_and_their_offsets_are_not_reused(made: Any, place: Path) -> None:
     template, before = made
     info = file_of(template, "active")
@@ -282,6 +284,7 @@ def test_lag_reports_how_many_unread_records_are_lost(gap: Path) -> None:
             assert (lag.records, lag.lost) == (records, lost), position
 
 
+@pytest.mark.slow
 def test_retention_counts_existing_segments_and_drops_leading_gaps(place: Path) -> None:
     path = place / "kept"
     with jjq.open(path) as store:

@@ -19,6 +19,7 @@ PUSHES = {
 }
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", PUSHES)
 def test_retry_never_duplicates(place: Path, name: str) -> None:

@@ -98,17 +98,21 @@ def sweep(new_location, kind, first_step, tmp_path):
     return run
 
 
+@pytest.mark.sampled(1)
 def test_killed_correction_changes_all_or_nothing(sweep):
     sweep([], correct, [ALL_ROWS, CORRECTED_ROWS])
 
 
+@pytest.mark.exhaustive
 def test_killed_revert_changes_all_or_nothing(sweep):
     sweep([correct_and_archive], revert, [CORRECTED_ROWS, ALL_ROWS])
 
 
+@pytest.mark.exhaustive
 def test_killed_deletion_of_a_replaced_topic_leaves_the_files_of_its_successor(sweep):
     sweep([correct_and_archive], erase, [CORRECTED_ROWS])
 
 
+@pytest.mark.sampled(1)
 def test_killed_collection_leaves_shared_objects_and_leaks_no_others(sweep):
     sweep([correct, erase], maintain, [CORRECTED_ROWS])

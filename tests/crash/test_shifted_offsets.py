@@ -34,6 +34,8 @@ def write_shifted(store, topic, values, staged):
         write(store, topic, values, staged)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("staged", [False, True])
 @pytest.mark.parametrize("values", [[[7, 8], [9]], ["ab", "c"]], ids=["list", "text"])
 def test_verify_reports_shifted_offsets_and_repair_gives_up_only_their_batch(location, store, values, staged):
@@ -52,6 +54,8 @@ def test_verify_reports_shifted_offsets_and_repair_gives_up_only_their_batch(loc
         assert [repaired.topic("t").read(at, at + 2).read_all()["v"].to_pylist() for at in (0, 4)] == [values] * 2
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("staged", [False, True])
 def test_compaction_does_not_hide_shifted_text_from_repair(location, store, staged):
     values = ["ab", "c", "d"]

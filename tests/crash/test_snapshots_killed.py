@@ -24,6 +24,7 @@ def snapshot_names(path):
         return [file.name for file in snapshot_paths(store)]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.usefixtures("eager_snapshots")
 @pytest.mark.parametrize(
     ("compression", "history", "min_steps"),

@@ -40,6 +40,7 @@ def store(tmp_path: Path) -> Any:
         yield opened
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("commit", [True, False])
 def test_a_consumer_killed_between_polls_frees_the_subscriber_and_loses_nothing(store: jjq.Store, commit: bool) -> None:
     context = multiprocessing.get_context("spawn")

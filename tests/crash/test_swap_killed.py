@@ -33,6 +33,8 @@ CHANGES = {  # with the contents afterwards, and those after a revert
 }
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", CHANGES)
 def test_a_change_of_names_happens_entirely_or_not_at_all(tmp_path, kind):
     (change, after, kept), before = CHANGES[kind], {"t": [b"second"]}

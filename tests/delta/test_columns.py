@@ -14,6 +14,8 @@ from tests.compat.harness import V0_12
 from tests.support.delta import assert_equal, commits, copied, exported, opened
 from tests.support.loading import load
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(("kind", "zone"), [("timestamp", UTC), ("timestamp_ntz", None)])
 def test_timestamps_are_partitioned_by_their_day(store, lake, kind, zone):
@@ -33,6 +35,7 @@ def test_timestamps_are_partitioned_by_their_day(store, lake, kind, zone):
         store.export_delta("t", lake, partition_by="day(id)", overwrite=True)
 
 
+@pytest.mark.core
 def test_plain_values_are_partitioned_by_the_day_of_their_records(store, lake):
     topic = store.create_topic("t")
     topic.push_many(["a", "b"])
@@ -111,6 +114,7 @@ def test_new_nested_field_keeps_the_files_unless_it_is_in_a_map(store, lake, con
     assert exported(store, lake) == ("rewrite", 3)
 
 
+@pytest.mark.core
 def test_files_name_their_calendar_for_spark_3(store, lake):
     row = {"day": date.min, "at": datetime(1, 1, 1, tzinfo=UTC)}
     store.create_topic("t", schema={"day": "date", "at": "timestamp"}).push(row)
@@ -159,7 +163,6 @@ def test_feature_that_forbids_an_overwrite_is_not_reported_as_a_conflict(store, 
     assert_equal(store, lake)
 
 
-@pytest.mark.slow
 def test_copy_that_0_12_wrote_is_updated(store, tmp_path):
     copies = [
         (name, str(tmp_path / f"{name}-{column}"), column) for name in ("log", "keyed") for column in (None, "day")

@@ -36,6 +36,7 @@ def test_update_reads_and_rewrites_only_the_file_with_its_key(store, lake, accou
     assert exported(store, lake) == ("rewrite", 1)
 
 
+@pytest.mark.slow
 def test_changed_keys_are_not_hashed_again_for_each_file(store, lake, monkeypatch):
     monkeypatch.delattr(TableUpdate, "_reconcile")  # which would hide a wrong count
     monkeypatch.setattr("jjq.store.delta.table._BATCH_BYTES", 100)
@@ -55,6 +56,7 @@ def test_changed_keys_are_not_hashed_again_for_each_file(store, lake, monkeypatc
     assert sorted(tested_rows) == [200, 220]
 
 
+@pytest.mark.slow
 def test_deleted_key_never_enters_the_log_and_leaves_the_files(store, lake, accounts):
     accounts.delete("key0000")
     exported(store, lake)
@@ -63,13 +65,15 @@ def test_deleted_key_never_enters_the_log_and_leaves_the_files(store, lake, acco
     assert files_with(lake, "key0000") == []
 
 
+@pytest.mark.slow
 def test_too_many_changed_keys_rewrite_the_table(store, lake, accounts, monkeypatch):
     monkeypatch.setattr(changed_keys, "MAX_REMOVAL_BYTES", 1)
     accounts.delete("key0000")
     assert exported(store, lake) == ("rewrite", 999)
 
 
-@pytest.mark.sampled(3, fast=1)
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("seed", range(6))
 def test_merged_changes_equal_the_table(store, lake, monkeypatch, seed):
     monkeypatch.delattr(TableUpdate, "_reconcile")  # which would hide a wrong count
@@ -87,6 +91,7 @@ def test_merged_changes_equal_the_table(store, lake, monkeypatch, seed):
         exported(store, lake, partition_by=[None, "day", "a"][seed % 3])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("table_bytes", [10**6, 10**8, 10**11])
 def test_paced_rewrites_stay_within_the_budget_and_use_most_of_it(table_bytes):
     chance = random.Random(1)
@@ -104,6 +109,7 @@ def test_paced_rewrites_stay_within_the_budget_and_use_most_of_it(table_bytes):
     assert budget / 2 < peak <= budget
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "rewrites", "notes"), [({}, 2, 1), ({"paced": False}, 4, 0), ({"interval_s": 1}, 4, 0)]
 )

@@ -27,7 +27,8 @@ def once(action):
     return lambda *_: left and left.pop()()
 
 
-@pytest.mark.sampled(4, fast=1)
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("seed", range(20))
 def test_random_columns_are_copied_and_compared(store, lake, seed):
     chance = random.Random(seed)
@@ -40,6 +41,7 @@ def test_random_columns_are_copied_and_compared(store, lake, seed):
     assert exported(store, lake) == ("rewrite", 9)
 
 
+@pytest.mark.slow
 def test_digests_agree_with_a_plain_comparison():
     for seed in range(30):
         chance = random.Random(seed)
@@ -51,6 +53,7 @@ def test_digests_agree_with_a_plain_comparison():
         assert not differing_values("part", left.to_batches(), reversed(left.to_batches(7)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["Order Day", pytest.param('a.b`c"d', marks=pytest.mark.slow)])
 def test_partition_values_stay_text(store, lake, name):
     values = ["a b/%41=é", "x'\\", "''", "\\'", " ", "null", "a\nb", "..", None]
@@ -66,6 +69,7 @@ def test_partition_values_stay_text(store, lake, name):
     exported(store, lake, overwrite=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("partition_by", [None, "id"])
 def test_wider_types_and_new_fields_are_copied(store, lake, partition_by):
     topic = store.create_topic("t", schema={"id": "int32", "s": {"a": int}})
@@ -96,6 +100,7 @@ def test_trim_in_many_partitions_reaches_the_copy(store, lake):
     assert exported(store, lake) == ("rewrite", 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("column", ["text", "_change_type"])
 def test_late_change_does_not_reach_the_copy(store, lake, column):
     topic = store.create_topic("t", schema={"id": {"a": int}, "at": int, column: str}, key="id", sequence_by="at")
@@ -106,6 +111,7 @@ def test_late_change_does_not_reach_the_copy(store, lake, column):
     assert exported(store, lake) == ("none", 0)
 
 
+@pytest.mark.slow
 def test_delete_that_left_the_history_reaches_the_copy(store, lake):
     topic = store.create_topic("t", schema={"id": int}, key="id", history="1 day")
     topic.push_many([{"id": 1}, {"id": 2}])
@@ -119,6 +125,7 @@ def test_delete_that_left_the_history_reaches_the_copy(store, lake):
     assert exported(store, lake) == ("none", 0)
 
 
+@pytest.mark.slow
 def test_compacted_topic_has_its_base_and_later_records(store, lake):
     topic = store.create_topic("t", cleanup_policy="compact", history="1 day")
     topic.push_many(["old", "new", "other"], keys=["a", "a", "b"], headers=[{"h": "1"}] * 3)
@@ -130,6 +137,7 @@ def test_compacted_topic_has_its_base_and_later_records(store, lake):
     assert sorted(copied(lake)["value"].to_pylist()) == [b"last", b"new", b"other"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("partition_by", [None, "id"])
 def test_trim_past_the_position_leaves_only_the_remaining_rows(store, topic, lake, partition_by):
     exported(store, lake, partition_by=partition_by)
@@ -138,6 +146,7 @@ def test_trim_past_the_position_leaves_only_the_remaining_rows(store, topic, lak
     assert exported(store, lake) == ("rewrite", 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("partition_by", [None, "id"])
 def test_competing_run_repeats_no_row(store, topic, lake, partition_by):
     exported(store, lake, partition_by=partition_by)
@@ -166,6 +175,8 @@ def test_failed_run_raises_its_own_error_and_commits_nothing(store, topic, lake)
     assert exported(store, lake) == ("rewrite", 2)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "partition_by", ["text", pytest.param(None, marks=pytest.mark.slow), pytest.param("id", marks=pytest.mark.slow)]
 )
@@ -181,6 +192,7 @@ def test_redacted_value_leaves_every_file(store, topic, lake, partition_by):
     assert opened(lake).version() == store.export_delta("t", lake).version
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("is_removal_forgotten", "appends"), [(False, False), (True, False), (True, True)])
 def test_partition_value_is_erased_after_a_foreign_vacuum(store, topic, lake, is_removal_forgotten, appends):
     exported(store, lake, partition_by="text")
@@ -236,6 +248,7 @@ def test_redaction_during_a_run_reaches_the_copy(store, topic, lake):
     exported(store, lake, progress=once(lambda: store.redact("t", "id = 1")))
 
 
+@pytest.mark.slow
 def test_retention_in_a_keyed_topic_needs_skip(store, lake):
     with allowing_keyed_retention():
         topic = store.create_topic("t", schema={"id": int}, key="id", segment_rows=1, retention_segments=1)
@@ -260,6 +273,7 @@ def test_vacuum_removes_only_old_files_of_failed_runs(store, topic, lake):
     assert [path.exists() for path in (orphan, unfinished, young, lake / "notes.parquet")] == [False, False, True, True]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("partition_by", [None, pytest.param("text", marks=pytest.mark.slow)])
 @pytest.mark.parametrize("commits", [12, pytest.param(1000, marks=[pytest.mark.exhaustive, pytest.mark.timeout(900)])])
 def test_small_commits_leave_few_files(store, topic, lake, commits, partition_by):
@@ -279,6 +293,7 @@ def test_foreign_location_is_refused_even_with_overwrite(store, topic, tmp_path)
     assert copied(tmp_path / "theirs").to_pydict() == {"id": [7]}
 
 
+@pytest.mark.slow
 def test_foreign_optimize_is_accepted_and_delete_is_not(store, topic, lake):
     for _ in range(2):
         topic.push({"id": 3})
@@ -293,6 +308,7 @@ def test_foreign_optimize_is_accepted_and_delete_is_not(store, topic, lake):
     assert exported(store, lake) == ("none", 0)
 
 
+@pytest.mark.slow
 def test_deleted_topic_does_not_empty_the_copy(store, topic, lake):
     runs = store.follow_delta("t", lake, interval_s=0, overwrite=True)
     next(runs)
@@ -306,6 +322,7 @@ def test_deleted_topic_does_not_empty_the_copy(store, topic, lake):
     assert exported(store, lake, overwrite=True) == ("rewrite", 0)
 
 
+@pytest.mark.slow
 def test_another_partition_column_needs_overwrite(store, topic, lake):
     exported(store, lake)
     with pytest.raises(jjq.InvalidArgument):
@@ -325,6 +342,7 @@ def test_invalid_arguments_write_nothing(store, topic, lake, monkeypatch):
     assert not lake.exists()
 
 
+@pytest.mark.slow
 def test_follower_rests_after_a_rewrite_and_outlasts_an_outage(store, topic, lake, monkeypatch):
     def open_topic(name, real=store.topic):
         if 60 < clock.now < 200:

@@ -48,6 +48,7 @@ def warns_of_order(lake, key):
     return repeats.warning() is not None
 
 
+@pytest.mark.slow
 def test_rows_load_in_commit_order_and_a_rewrite_warns_only_of_uncertain_keys(lake):
     for number in range(3):
         write_deltalake(lake, pa.table({"id": [1, 10 + number], "n": [2 * number, 2 * number + 1]}), mode="append")

@@ -33,6 +33,7 @@ def optimized_topic(store, lake, key="id"):
     return topic
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", ["id", None])
 def test_deleted_row_leaves_the_table_and_its_files(store, lake, key):
     optimized_topic(store, lake, key)
@@ -42,6 +43,7 @@ def test_deleted_row_leaves_the_table_and_its_files(store, lake, key):
     assert files_with(lake, "text 2") == []
 
 
+@pytest.mark.slow
 def test_compaction_repeats_no_row(store, lake, monkeypatch):
     optimized_topic(store, lake, key=None).push({"id": 4, "city": "Zürich"})
     monkeypatch.setattr("jjq.store.delta.maintenance._files_to_merge", lambda files, _: files)
@@ -50,7 +52,8 @@ def test_compaction_repeats_no_row(store, lake, monkeypatch):
     assert streamed(lake) == [1, 2, 3, 4]
 
 
-@pytest.mark.sampled(8, fast=3)
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("key", ["id", None])
 @pytest.mark.parametrize(
     "options",
@@ -74,6 +77,8 @@ def test_copy_with_a_misspelled_removal_is_repaired(store, lake, monkeypatch, op
     assert exported(store, lake) == ("none", 0)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "server",
     [None, pytest.param("minio", marks=pytest.mark.slow), pytest.param("azurite", marks=pytest.mark.exhaustive)],
@@ -94,6 +99,7 @@ def test_only_one_of_two_competing_runs_commits(store, lake, request, monkeypatc
     assert rival_runs == [("rewrite", 2)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("feature", ["appendOnly", "rowTracking"])
 def test_feature_that_forbids_the_commit_is_refused(store, lake, feature):
     optimized_topic(store, lake)

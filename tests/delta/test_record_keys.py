@@ -18,6 +18,7 @@ def test_first_rows_bring_their_keys(store, lake, starts_empty, caplog):
     assert not caplog.records
 
 
+@pytest.mark.slow
 def test_first_rows_of_a_replacement_bring_their_keys(store, lake):
     store.create_topic("t", schema={"id": int}).push({"id": 1})
     topic = store.swap_topic(store.draft_topic("t", mode="overwrite"))

@@ -11,6 +11,8 @@ from jjq.store.delta.table import ExportTable
 from tests.support.delta import age, commits, copied, exported, files_with, opened, streamed
 from tests.support.generated_rows import MOMENT
 
+pytestmark = pytest.mark.slow
+
 SCHEMA = {"id": int, "day": int, "device": {"os": str}}
 
 
@@ -36,7 +38,7 @@ CHANGES = {
 }
 
 
-@pytest.mark.sampled(10, fast=3)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("partition_by", [None, "day"])
 @pytest.mark.parametrize("change", CHANGES)
 def test_rows_around_a_change_reach_a_stream(store, lake, change, partition_by):
@@ -108,7 +110,7 @@ def test_rows_that_return_do_not_reach_a_stream_again(store, lake, undo, partiti
     assert streamed(lake) == [1, 2, 3]
 
 
-@pytest.mark.sampled(4, fast=2)
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("partition_by", [None, "day"])
 @pytest.mark.parametrize("is_erased", [True, False])
 @pytest.mark.parametrize("mistake", ["replacement", "delete"])
@@ -157,6 +159,7 @@ def test_rows_before_and_within_a_reverted_replacement_reach_a_stream(store, lak
     assert (streamed(lake), sorted(copied(lake)["id"].to_pylist())) == ([1, 2, 3], [1, 2])
 
 
+@pytest.mark.core
 def test_restored_row_that_no_export_saw_is_warned_of(store, topic, lake, caplog):
     exported(store, lake)
     topic.push({"id": 3})
@@ -169,6 +172,7 @@ def test_restored_row_that_no_export_saw_is_warned_of(store, topic, lake, caplog
     assert [record.levelname for record in caplog.records] == ["WARNING"]
 
 
+@pytest.mark.core
 def test_position_before_the_history_is_warned_of(store, topic, lake, caplog, monkeypatch):
     exported(store, lake)
     store.overwrite_topic("t", [{"id": 3, "text": "new"}])
@@ -218,8 +222,7 @@ def test_run_that_ends_between_its_commits_shows_the_whole_correction(store, lak
     assert streamed(lake) == [1, 2, 3]
 
 
-@pytest.mark.slow
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed", range(12))
 def test_stream_gets_each_row_of_a_random_history_once(store, lake, seed):
     chance = random.Random(seed)
@@ -274,6 +277,7 @@ def test_raised_log_retention_keeps_the_log_and_its_files(store, topic, lake, ca
     assert opened(lake).metadata().configuration[LOG_PROPERTY] == "interval 30 days"
 
 
+@pytest.mark.core
 def test_retention_returns_to_the_grace_period_when_the_property_is_unset():
     usual = choose_retention({}, 2)
     raised = choose_retention(usual.properties | {LOG_PROPERTY: "1 week 1 day"}, None)

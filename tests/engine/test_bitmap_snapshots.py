@@ -73,6 +73,7 @@ def assert_right(topic):
     assert topic.get_many([row["id"] for row in expected], metadata=METADATA).to_pylist() == expected
 
 
+@pytest.mark.slow
 def test_large_table_is_sealed_and_takes_eight_bytes_and_a_bit_for_each_key(store):
     topic = create(store, partitions=2)
     write(topic, range(100_000))
@@ -123,6 +124,7 @@ def test_records_that_arrive_during_the_sealing_are_the_tail(store, small, monke
     assert_right(topic)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("setting", [{"compression": None}, {"local_retention_bytes": 0}, {"local_retention": "1 day"}])
 def test_setting_that_rules_out_a_bitmap_brings_a_full_snapshot(store, small, tmp_path, setting):
     store.set_cold_store((tmp_path / "cold").as_uri())
@@ -250,6 +252,7 @@ def test_filter_and_lookup_read_only_their_batches(store, log_ranges, monkeypatc
     assert len(decoded_numbers) == 2
 
 
+@pytest.mark.slow
 def test_read_is_divided_like_that_of_a_full_snapshot(store, monkeypatch):
     def divide(name):
         topic = store.create_topic(name, schema={"id": int, "n": int}, key="id")
@@ -308,6 +311,7 @@ def test_first_base_ends_a_later_bitmap_without_a_warning(store, small, caplog):
     assert caplog.records == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("event", ["empty", "base", "compaction"])
 def test_started_read_survives(store, small, event):
     topic = create(store, partitions=3)
@@ -328,6 +332,7 @@ def test_started_read_survives(store, small, event):
     assert reader.read_all().to_pylist() == expected
 
 
+@pytest.mark.slow
 def test_damaged_segment_is_reported_and_its_gap_ends_the_bitmap(tmp_path, small):
     with jjq.open(tmp_path, maintenance=False) as store:
         topic = create(store)
@@ -357,6 +362,7 @@ def test_damaged_segment_is_reported_and_its_gap_ends_the_bitmap(tmp_path, small
             assert kinds(topic) == [TableSnapshot]
 
 
+@pytest.mark.sampled(5, fast=2)
 @pytest.mark.parametrize("noticed_by", ["read", "maintenance"])
 @pytest.mark.parametrize("position", [None, 0, 1, 5, 20, -30], ids=lambda at: f"byte {at}")
 def test_missing_or_damaged_bitmap_is_rebuilt(tmp_path, small, position, noticed_by):

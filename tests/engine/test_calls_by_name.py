@@ -107,6 +107,8 @@ def store(tmp_path):
         yield store
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(14)
 @pytest.mark.parametrize("erases", [False, True])
 @pytest.mark.parametrize("call", CALLS)
 def test_call_reaches_the_successor(store, monkeypatch, call, erases):
@@ -129,6 +131,7 @@ def test_call_reaches_the_successor(store, monkeypatch, call, erases):
     assert has_worked()
 
 
+@pytest.mark.slow
 def test_call_is_repeated_after_each_of_several_corrections(store):
     numbers = [0, 1, 2]
 
@@ -177,6 +180,7 @@ def correct_at_first_step(store):
     return progress
 
 
+@pytest.mark.slow
 def test_running_redaction_continues_in_the_corrected_topic(store):
     assert store.redact("t", "n = 100", columns=["name"], progress=correct_at_first_step(store)) == 1
     assert store.topic("t").read().read_all()["name"].to_pylist() == ["n1", "n2", None, "n101"]
@@ -226,6 +230,7 @@ def test_verify_finds_damage_in_a_topic_that_is_corrected_meanwhile(store, monke
     assert [(problem.code, problem.topic) for problem in store.verify().problems] == [("missing", "t")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("uses_handle", [False, True])
 def test_stage_writes_after_several_corrections(store, monkeypatch, uses_handle):
     target = store.topic("t") if uses_handle else "t"

@@ -51,7 +51,8 @@ def test_interleaved_replays_read_each_record_a_few_times(store, records_read):
     assert sum(records_read) <= 4 * 6000
 
 
-@pytest.mark.sampled(6, fast=2)
+@pytest.mark.slow
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize(("key_type", "sequence_by"), [(int, None), (str, None), (int, "n")])
 def test_windows_give_the_rows_of_single_steps(store, monkeypatch, key_type, sequence_by, seed):
@@ -89,6 +90,7 @@ def test_windows_give_the_rows_of_single_steps(store, monkeypatch, key_type, seq
     assert len(prepared_windows) >= 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [16_000, 32_000])
 def test_feed_of_a_full_update_reads_the_snapshot_three_times(store, monkeypatch, keys):
     topic = rewritten(store, keys, 1)
@@ -132,6 +134,7 @@ def test_live_change_reads_no_record_before_the_snapshot(store, records_read):
     assert records_read == [1]
 
 
+@pytest.mark.slow
 def test_small_deletes_of_large_rows_take_bounded_memory(store, monkeypatch):
     monkeypatch.setattr(steps, "EARLIER_BYTES", 2 << 20)
     topic = store.create_topic("t", schema={"id": int, "body": bytes}, key="id", sync="none")
@@ -156,6 +159,7 @@ def test_base_that_overtakes_a_read_is_a_loss(store, monkeypatch):
     assert len(skipping.read_all()) == 0
 
 
+@pytest.mark.slow
 def test_read_resumes_after_lost_connections(store, monkeypatch):
     expected, calls, receive = (
         rewritten(store, 3, 3, partitions=2).change_feed().read_all(),
@@ -181,7 +185,7 @@ def test_read_resumes_after_lost_connections(store, monkeypatch):
     assert len(calls) >= 27
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_round_trips_do_not_grow_with_partitions(shared):
     store, trips = shared.open(), []
     for width in WIDTHS:

@@ -35,6 +35,7 @@ def test_one_large_lookup_builds_nothing(store):
     assert DISK.bytes == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_snapshot", [True, False])
 def test_scattered_keys_earn_a_copy_and_neighbouring_ones_do_not(store, has_snapshot):
     topic = create(store, ROWS)
@@ -49,6 +50,7 @@ def test_scattered_keys_earn_a_copy_and_neighbouring_ones_do_not(store, has_snap
     assert len(copies_of(topic)) == 1
 
 
+@pytest.mark.slow
 def test_gets_earn_a_copy_once_they_have_decoded_the_table(store, monkeypatch):
     monkeypatch.setattr(demand, "MIN_KEYS", 2)
     topic = create(store, ROWS)
@@ -61,6 +63,7 @@ def test_gets_earn_a_copy_once_they_have_decoded_the_table(store, monkeypatch):
     assert copy_counts == [0] * 10 + [1]
 
 
+@pytest.mark.slow
 def test_a_change_feed_of_new_keys_builds_nothing(store, written_files):
     topic = create(store, ROWS)
     pass_history(store)
@@ -84,6 +87,7 @@ def test_a_copy_has_only_the_columns_that_lookups_often_use(store, monkeypatch):
         assert topic.get(1, columns=["text", "n"]) == {"text": None, "n": 0}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("budget", "copy_count"), [(0, 0), (1000, 0), (80_000, 2)])
 def test_partitions_beyond_the_budget_are_neither_copied_nor_written(
     store, monkeypatch, caplog, written_files, budget, copy_count
@@ -101,6 +105,7 @@ def test_partitions_beyond_the_budget_are_neither_copied_nor_written(
     assert len(warnings_in(caplog)) == (1 if budget else 0)
 
 
+@pytest.mark.slow
 def test_a_partition_just_over_the_budget_is_copied_in_part_until_it_fits(store, monkeypatch, caplog, written_files):
     monkeypatch.setenv("JJQ_DISK_CACHE_BYTES", "140000")
     topic = create(store, 4000)
@@ -118,6 +123,7 @@ def test_a_partition_just_over_the_budget_is_copied_in_part_until_it_fits(store,
         assert len(topic.get_many(range(4000))) == 4000
 
 
+@pytest.mark.slow
 def test_a_table_whose_first_rows_hide_its_size_is_still_copied_in_part(store, monkeypatch):
     monkeypatch.setenv("JJQ_DISK_CACHE_BYTES", "4000000")
     topic = create(store, 20_000)
@@ -141,6 +147,7 @@ def test_a_copy_that_fits_only_once_is_dropped_before_its_rebuild(store, monkeyp
     assert warnings_in(caplog) == []
 
 
+@pytest.mark.slow
 def test_a_complete_copy_stays_if_further_columns_do_not_fit(store, monkeypatch):
     monkeypatch.setenv("JJQ_DISK_CACHE_BYTES", "120000")
     topic = create(store, 4000)

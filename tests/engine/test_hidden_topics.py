@@ -26,6 +26,7 @@ from tests.support.stores import assert_intact
 from tests.support.versions import ids_after, replace
 
 
+@pytest.mark.sampled(1)
 def test_maintenance_removes_replaced_topics_and_abandoned_drafts(store):
     old, new, draft = replace(store, b"old"), replace(store, b"new"), store.draft_topic("t")
     draft.push_file(b"object")
@@ -172,6 +173,7 @@ def test_kafka_clients_see_a_new_topic_after_a_swap_or_revert(tmp_path):
         assert broker.values("t") == [b"THIRD", b"produced"]
 
 
+@pytest.mark.slow
 def test_commands_revert_rename_and_erase(tmp_path):
     def run(*arguments):
         return run_cli(["topic", *arguments, "--store", str(tmp_path)])
@@ -205,6 +207,7 @@ def test_reports_show_drafts_with_their_uncommitted_files(store):
     assert (store.stats("t")["hidden"], new.describe()["drafts"]) == (hidden[:3], hidden[1:3])
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "call", [["delete_topic"], ["erase_replaced"], ["rename_topic", "u"]], ids=lambda call: call[0]
 )
@@ -260,6 +263,7 @@ def test_a_follower_gets_no_record_from_after_a_rename(store):
             next(batches)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 def test_a_broker_releases_topics_that_another_process_has_overwritten(location, store, monkeypatch):
     monkeypatch.setattr("jjq.storage.topic_cache._SPARE_TOPICS", 0)
@@ -280,6 +284,7 @@ def test_a_broker_releases_topics_that_another_process_has_overwritten(location,
         assert (ids[-1] in held, len(deleted) >= 8, held & deleted) == (True, True, set())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_aborted", [False, True])
 def test_drafts_that_draw_the_same_id_do_not_disturb_each_other(store, monkeypatch, is_aborted):
     store.create_topic("t", schema={"id": int}).push_many([{"id": n} for n in range(3)])

@@ -17,6 +17,8 @@ from tests.compat.harness import run_cli
 from tests.support.kept_topics import ROWS, correct, create, kept_ids, maintain
 from tests.support.stores import assert_intact
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def store(tmp_path):
@@ -60,6 +62,7 @@ def test_each_topic_stays_for_the_history_and_then_for_the_grace_period(store):
     assert_intact(store)
 
 
+@pytest.mark.core
 def test_current_history_applies_to_topics_that_are_already_replaced(store):
     create(store, history="2 days")
     ids = correct(store, 6)
@@ -130,7 +133,6 @@ def test_rename_and_repair_keep_every_topic(store, monkeypatch, saves_files):
         assert kept_ids(repaired, "u") == []
 
 
-@pytest.mark.slow
 def test_migration_keeps_every_topic(store, database, tmp_path):
     create(store)
     ids = correct(store, 6)
@@ -210,6 +212,7 @@ def test_redacted_files_of_dormant_topics_are_archived_again(store, tmp_path):
     assert (b"secret-7-" in contents, b"secret-8-" in contents) == (False, True)
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("query", ["oldest_earlier_topics", "newest_hidden_topics", "names_with_earlier_topics"])
 def test_ends_of_the_history_are_found_by_an_index(store, query):
     with contextlib.closing(sqlite3.connect(store.context.storage.path / "catalog.db")) as catalog:

@@ -52,6 +52,7 @@ def test_only_large_batches_of_short_keys_are_hashed_in_bulk(monkeypatch, count,
     assert len(plain_keys) == (0 if is_bulk else count)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lengths", [(1, 8), (50, 50)])
 def test_memory_beyond_the_result_is_bounded(monkeypatch, lengths):
     monkeypatch.setattr(key_hashes, "_BATCH_KEYS", 1000)

@@ -36,6 +36,7 @@ def test_grouped_integers_have_the_same_winners(monkeypatch, kind, has_sequence)
     assert winners() == expected
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("eager_snapshots")
 @pytest.mark.parametrize("key_type", [pa.int8(), pa.uint32(), pa.int64()], ids=str)
 def test_grouped_merges_match_the_log(store, monkeypatch, key_type):
@@ -70,6 +71,7 @@ def find_many_winners(kind):
     assert latest.size_of(latest.find_winners(changes(), max_bytes)) > max_bytes
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [*KEYS_BY_KIND, "short text"])
 def test_finding_winners_takes_bounded_memory(kind):

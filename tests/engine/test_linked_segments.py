@@ -55,6 +55,7 @@ def test_files_are_copied_where_they_cannot_be_linked(store, monkeypatch):
     assert_intact(store)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", [Path.unlink, lambda path: os.truncate(path, 100)], ids=["missing", "truncated"])
 def test_a_missing_or_truncated_segment_fails_the_correction(store, damage):
     topic = load(store, 12)  # enough for the catalog to have their statistics
@@ -72,6 +73,8 @@ def test_damage_in_a_kept_segment_is_still_detected(store):
     assert [problem.topic for problem in store.verify().problems] == ["t"]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("how", ["delete", "redact", "trim"])
 def test_an_erased_value_survives_through_no_link(store, how):
     topic = store.create_topic("t", schema={"day": int, "name": str}, compression=None)
@@ -93,6 +96,7 @@ def test_an_erased_value_survives_through_no_link(store, how):
     assert contents(store)["name"].drop_null().to_pylist() == ["other", "b", "other"]
 
 
+@pytest.mark.slow
 def test_compaction_of_the_corrected_topic_leaves_the_replaced_one_intact(store):
     store.create_topic("t", schema=day(0).schema)
     for number in range(12):
@@ -105,6 +109,7 @@ def test_compaction_of_the_corrected_topic_leaves_the_replaced_one_intact(store)
     assert_intact(store)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("eager_snapshots")
 def test_a_base_is_rewritten_and_later_segments_are_kept(store):
     store.create_topic("t", schema=day(0).schema, cleanup_policy="compact", history="1 hour")
@@ -118,6 +123,7 @@ def test_a_base_is_rewritten_and_later_segments_are_kept(store):
     assert (days(store), inodes(store)[1:]) == ([1, 2], [kept])
 
 
+@pytest.mark.slow
 def test_a_backup_and_a_rebuilt_catalog_have_both_topics(store, tmp_path):
     load(store, 3)
     recovery.backup(store, tmp_path / "backup")
@@ -136,6 +142,7 @@ def test_a_backup_and_a_rebuilt_catalog_have_both_topics(store, tmp_path):
             assert_intact(opened)
 
 
+@pytest.mark.slow
 def test_statistics_add_up_to_the_space_on_disk(store):
     load(store, 4)
     for number in range(6):

@@ -28,6 +28,8 @@ def old_versions(store):
     return [version.version for version in store.topic("t").versions() if version.version < 100]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("write", ["commit", "alter"])  # a shared store's commit has its own copy of the rule
 def test_versions_of_a_correction_stay_as_long_as_its_replaced_topic(store, write):
     def thin_at(number):
@@ -77,6 +79,8 @@ def counting_reads(store, monkeypatch):
         yield calls
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 def test_finding_versions_costs_the_same_with_more_replaced_topics(store, location, monkeypatch):
     def costs_after(deleted_ids):
         for number in deleted_ids:

@@ -16,6 +16,7 @@ READS = {
 }
 
 
+@pytest.mark.sampled(2, fast=1)
 @pytest.mark.parametrize("read", READS)
 def test_a_read_has_all_or_none_of_a_commit_to_a_new_partition(tmp_path, monkeypatch, read):
     calls_left = -1

@@ -23,6 +23,7 @@ def values(batch):
     return batch["value"].to_pylist()
 
 
+@pytest.mark.sampled(1)
 def test_each_position_gets_its_batch_end_loss_or_error(store):
     full, emptied, deleted = (store.create_topic(name) for name in ("full", "emptied", "deleted"))
     for topic in (full, emptied, deleted):
@@ -54,6 +55,7 @@ def test_a_batch_keeps_to_its_limits_but_has_at_least_one_record(store):
     assert 5 <= by_bytes <= 15
 
 
+@pytest.mark.sampled(1)
 def test_records_that_expire_after_the_check_are_a_loss(store):
     topic = store.create_topic("t")
     topic.push(LARGE)
@@ -80,6 +82,8 @@ def test_batches_of_several_parts_come_in_order(store):
     assert [values(batch)[0][:1] for batches in found for batch in batches] == [b"2", b"0", b"1"]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("how", ["sync", "async"])
 @pytest.mark.parametrize("event", ["push", "stop", "delete"])
 def test_a_wait_ends_early(store, how, event):

@@ -20,6 +20,8 @@ from tests.support.shared import local_shared
 from tests.support.stored_files import KINDS, file_sizes, location, settings_for  # noqa: F401
 from tests.support.stores import assert_intact
 
+pytestmark = pytest.mark.slow
+
 DELETED_USERS = [350, 351, 352]  # of the last segment, because a correction moves the rows before a deleted one
 SECRET = 217
 
@@ -73,6 +75,7 @@ def store(location):  # noqa: F811
         yield opened
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("deleted_users", [[50, 51, 52], DELETED_USERS], ids=["same offsets", "moved offsets"])
 def test_a_shared_file_is_searched_and_written_once(store, kind, deleted_users, tmp_path, monkeypatch):
@@ -93,6 +96,7 @@ def test_a_shared_file_is_searched_and_written_once(store, kind, deleted_users, 
     assert files_with(email(SECRET), tmp_path) == []
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", KINDS)
 def test_no_replaced_topic_keeps_the_old_file(store, kind, tmp_path, monkeypatch):
     versions = load(store, kind, [SECRET - 200, 350, SECRET])
@@ -105,6 +109,7 @@ def test_no_replaced_topic_keeps_the_old_file(store, kind, tmp_path, monkeypatch
     assert files_with(email(SECRET), tmp_path) == []
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_redaction_during_another_keeps_the_file_shared(store, kind, monkeypatch):
     versions = load(store, kind)
@@ -116,6 +121,7 @@ def test_a_redaction_during_another_keeps_the_file_shared(store, kind, monkeypat
     assert_redacted(store, versions, {SECRET, 218})
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_file_that_leaves_one_topic_during_its_search_is_searched_in_the_others(store, kind, monkeypatch):
     load(store, kind)
@@ -127,6 +133,7 @@ def test_a_file_that_leaves_one_topic_during_its_search_is_searched_in_the_other
         assert (old_emails.count(None), email(SECRET) in old_emails) == (1, False)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_other_partitions_of_a_commit_stay_shared(store, kind, tmp_path):
     """A shared store has them in one pack with the redacted file."""
@@ -157,6 +164,7 @@ def test_topics_with_added_columns_share_the_copy(store, kind):
     assert len(file_sizes(store)) == file_count
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("kind", ["local"])
 def test_each_topic_gets_its_own_copy_without_hard_links(store, kind, monkeypatch):
     def refuse(*_):
@@ -197,6 +205,7 @@ def test_a_rebuilt_catalog_has_the_copy_in_every_topic(store, kind, location):  
         assert emails(rebuilt) == [None if user == SECRET else email(user) for user in range(400)]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("kind", ["archived", "evicted"])
 @pytest.mark.parametrize("grace_us", [0, None])
 def test_a_restore_from_the_bucket_has_the_copy_in_every_topic(store, kind, grace_us, tmp_path):
@@ -211,7 +220,6 @@ def test_a_restore_from_the_bucket_has_the_copy_in_every_topic(store, kind, grac
         assert emails(restored) == [None if user == SECRET else email(user) for user in range(400)]
 
 
-@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("first_change", range(1, 8))
 def test_a_killed_and_repeated_redaction_leaves_one_copy(tmp_path, first_change):
@@ -236,8 +244,7 @@ def test_a_killed_and_repeated_redaction_leaves_one_copy(tmp_path, first_change)
     assert change > 20
 
 
-@pytest.mark.slow
-@pytest.mark.sampled(1)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("first_request", range(1, 13))
 def test_a_killed_and_repeated_redaction_leaves_one_object(shared_database, tmp_path, first_request):
     def redact():

@@ -31,6 +31,7 @@ ZOE = ['"Zoë"', r'"Zo\u00eb"', r'"Zo\u00EB"']
 OTHERS = ['"Zoe"', r'"Zo\u00e9"', r'"\ud83d \u12"', r'"a \u0022Zo\u00eb\u0022"']
 
 
+@pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize(
     "where", ["""contains(value, '"Zoë"')""", r"""contains(value, '"Zo\\u00eb"')""", """value IN ('"Zoë"', 'x')"""]
 )

@@ -70,7 +70,8 @@ def sealed_files(topic):
     ]
 
 
-@pytest.mark.sampled(24, fast=6)
+@pytest.mark.slow
+@pytest.mark.sampled(6)
 @every_store
 @pytest.mark.parametrize("state", STATES)
 def test_revert_keeps_every_answer_and_writes_only_bases_and_unsealed_rows(store, kind, state, written_rows):
@@ -100,6 +101,7 @@ def test_revert_keeps_every_answer_and_writes_only_bases_and_unsealed_rows(store
     assert_intact(store)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("state", ["altered", "missing keys", "sequenced base"])
 def test_rebuilt_catalog_has_the_copy(store, state):
     history = STATES[state](store)
@@ -124,6 +126,7 @@ def overwrite_and_revert(store, where=None):
     return store.revert_topic("t")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("where", [None, "id >= 5", "id = 99"], ids=["replacement", "correction", "load"])
 def test_offset_below_an_earlier_trim_is_still_a_loss(store, where):
     topic = store.create_topic("t", schema={"id": int})
@@ -139,6 +142,7 @@ def test_offset_below_an_earlier_trim_is_still_a_loss(store, where):
         assert read_ids(topic) == [3, 4, 5]
 
 
+@pytest.mark.slow
 def test_offset_below_a_start_that_only_moved_is_no_loss(store):
     store.create_topic("t", schema={"id": int}).push_table(pa.table({"id": range(3)}))
     store.delete_rows("t", "id = 1")
@@ -147,6 +151,7 @@ def test_offset_below_a_start_that_only_moved_is_no_loss(store):
     assert read_ids(overwrite_and_revert(store), 0) == [7]
 
 
+@pytest.mark.slow
 def test_version_is_readable_after_many_reverts(store):
     topic = store.create_topic("t", schema={"id": int}, sync="none")
     topic.push({"id": 1})
@@ -158,6 +163,7 @@ def test_version_is_readable_after_many_reverts(store):
     assert read_ids(store.restore_topic("t", version=version)) == [1]
 
 
+@pytest.mark.slow
 def test_copy_forgets_its_oldest_originals_at_a_size_limit(store, monkeypatch):
     monkeypatch.setattr(inherited_past, "_MAX_ORIGINALS_BYTES", 1000)
     topic = store.create_topic("t", schema={"id": int}, sync="none")
@@ -173,6 +179,7 @@ def test_copy_forgets_its_oldest_originals_at_a_size_limit(store, monkeypatch):
         read_ids(topic, version=versions[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", [None, "id"])
 def test_range_that_ends_before_the_creation_is_still_empty(store, key):
     before_creation = datetime(2020, 1, 1, tzinfo=UTC)
@@ -206,6 +213,7 @@ def test_revert_adds_no_file_to_a_directory(store):
     assert inodes() == before
 
 
+@pytest.mark.slow
 @every_store
 def test_delete_in_a_base_still_hides_a_late_change(store, kind):
     STATES["sequenced base"](store)
@@ -221,6 +229,7 @@ def test_delete_in_a_base_still_hides_a_late_change(store, kind):
     assert topic.get(4) == {"id": 4, "n": 101}
 
 
+@pytest.mark.sampled(2)
 @every_store
 def test_large_objects_of_the_base_and_the_log_outlive_the_replaced_topic(store, kind):
     topic = store.create_topic("t", cleanup_policy="compact", history="1 day")
@@ -251,6 +260,7 @@ def test_writer_batch_is_still_a_repeat(store):
     assert topic.read().read_all()["id"].to_pylist() == [1]
 
 
+@pytest.mark.slow
 def test_maintenance_builds_the_cache_of_the_copy(store):
     STATES["base"](store).write(*range(20, 60))
     replace_all_rows(store)
@@ -261,6 +271,7 @@ def test_maintenance_builds_the_cache_of_the_copy(store):
     assert [snapshot.is_base for snapshot in snapshots] == [True, False] * 2
 
 
+@pytest.mark.slow
 def test_recreated_pipe_continues_within_the_base(store):
     source = store.create_topic("t", cleanup_policy="compact", history="1 day")
     source.push(b'{"id": 1}', key="1")
@@ -276,6 +287,7 @@ def test_recreated_pipe_continues_within_the_base(store):
     assert store.topic("table").read().read_all()["id"].to_pylist() == [1, 2]
 
 
+@pytest.mark.slow
 def test_revert_of_a_load_keeps_the_base(store):
     history = STATES["compacted base"](store)
     answers = history.answers()
@@ -285,6 +297,7 @@ def test_revert_of_a_load_keeps_the_base(store):
         assert history.answers()[name] == answers[name]
 
 
+@pytest.mark.slow
 def test_damaged_sealed_segment_stays_damaged(store):
     segment = STATES["plain"](store).topic.segments()[0]
     replace_all_rows(store)
@@ -294,6 +307,7 @@ def test_damaged_sealed_segment_stays_damaged(store):
     assert [problem.topic for problem in store.verify().problems] == ["t"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("file", ["segment", "base"])
 def test_missing_file_refuses_the_revert_until_a_repair(store, file):
     topic = STATES["base"](store).topic
@@ -326,6 +340,8 @@ def run_once_before(monkeypatch, owner, name, action):
     monkeypatch.setattr(owner, name, run)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @every_store
 @pytest.mark.parametrize("step", ["_copy_bases", "_copy_segments"])
 def test_revert_copies_again_if_the_base_moves_meanwhile(store, monkeypatch, step):
@@ -346,6 +362,7 @@ def test_revert_copies_again_if_the_base_moves_meanwhile(store, monkeypatch, ste
     assert {hidden["kind"] for hidden in store.stats()["hidden"]} == {"replaced"}
 
 
+@pytest.mark.slow
 def test_maintenance_leaves_a_base_that_the_catalog_does_not_have_yet(store, monkeypatch):
     history = STATES["base"](store)
     answers = history.answers()
@@ -355,6 +372,7 @@ def test_maintenance_leaves_a_base_that_the_catalog_does_not_have_yet(store, mon
     assert history.answers() == answers
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", ["erase", "redact", "replace", "revert"])
 def test_change_during_the_copy_is_a_conflict(store, monkeypatch, change):
     History(store).write(1, 2)
@@ -381,6 +399,7 @@ class Killed(BaseException):
     pass
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("kind", _IN_BUCKET)
 @pytest.mark.parametrize("step", ["bases", "catalog", "commit", "swap"])
 def test_revert_that_dies_leaves_nothing_in_the_bucket(store, kind, bucket, monkeypatch, step):

@@ -115,7 +115,7 @@ def test_a_snapshot_waits_for_the_minimum_tail_and_for_half_of_the_table(store):
     assert built == [0, 1, 0, 1]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_rebuilds_follow_the_size_of_the_table(store):
     topic, written = create(store, partitions=1), 0
     for n in range(100):
@@ -153,6 +153,7 @@ def damage(path, at):
     path.write_bytes(data)
 
 
+@pytest.mark.sampled(3, fast=1)
 @pytest.mark.parametrize("noticed_by", ["read", "maintenance"])
 @pytest.mark.parametrize("fault", ["missing", "row", "index", "footer"])
 def test_a_missing_or_damaged_snapshot_is_rebuilt(tmp_path, log_rows, fault, noticed_by):
@@ -194,6 +195,7 @@ def test_damage_anywhere_in_a_snapshot_changes_no_answer(tmp_path):
             assert store.maintain(grace_us=0).errors == []
 
 
+@pytest.mark.slow
 def test_a_read_survives_the_removal_of_its_snapshots(store):
     topic = create(store, partitions=3)
     change(topic, 300)
@@ -204,6 +206,7 @@ def test_a_read_survives_the_removal_of_its_snapshots(store):
     assert reader.read_all().to_pylist() == expected
 
 
+@pytest.mark.slow
 def test_schema_changes_apply_to_a_snapshot(store):
     topic = store.create_topic("t", schema={"id": pa.int8(), "n": pa.int8()}, key="id", sequence_by="n")
     topic.push_many([{"id": n, "n": 5, "_deleted": n == 0} for n in range(10)])
@@ -222,6 +225,7 @@ def test_schema_changes_apply_to_a_snapshot(store):
         assert store.maintain().snapshots == 1
 
 
+@pytest.mark.slow
 def test_empty_and_delete_remove_snapshots(store):
     topic = create(store)
     change(topic, 100)

@@ -18,6 +18,7 @@ from tests.support.tables import eager_snapshots, pass_history, scanned, spillin
 METADATA = ["_partition", "_offset", "_key"]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.usefixtures("eager_snapshots")
 @pytest.mark.parametrize("sequence_by", [None, "n"])
@@ -41,6 +42,7 @@ def test_reads_lookups_and_rebuilds_match_the_log(store, monkeypatch, kind, sequ
                 assert store.maintain().snapshots == built
 
 
+@pytest.mark.slow
 def test_records_without_a_key_stay_in_a_spilled_base(store):
     topic = store.create_topic("t", sync="none")
     for value in (b"old", b"new"):

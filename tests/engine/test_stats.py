@@ -108,6 +108,7 @@ def test_a_channel_is_shown_with_its_counts_and_consumers(store: jjq.Store) -> N
     assert [each["in_flight"] for each in found["consumers"]] == [2]
 
 
+@pytest.mark.slow
 def test_subscriptions_and_drops_of_ephemeral_topics_are_shown(store: jjq.Store) -> None:
     with store.pubsub() as subscription:
         subscription.subscribe("news")
@@ -165,6 +166,7 @@ def test_store_that_predates_byte_totals_starts_from_its_current_size(store: jjq
     assert topic(store)["pushed_bytes"] == known
 
 
+@pytest.mark.slow
 def test_damaged_items_are_named_and_hide_nothing_else(store: jjq.Store) -> None:
     """Also covers a store opened after the file is gone, and disk errors instead of a missing file."""
     for name in ("bad", "good"):

@@ -42,6 +42,8 @@ def random_changes(chance, step):
     ]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("sequence_by", [None, "n"])
 @pytest.mark.parametrize("group_bytes", [1, keeper.GROUP_BYTES], ids=["groups", "one group"])
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.exhaustive) for seed in range(1, 6))])
@@ -70,6 +72,8 @@ def test_copies_agree_with_a_scan(store, eager_snapshots, monkeypatch, sequence_
             pass_history(store)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("sequence_by", [None, "n"])
 def test_a_copy_of_some_keys_agrees_with_a_scan(store, eager_snapshots, monkeypatch, sequence_by):
     chance = random.Random(2)
@@ -114,6 +118,7 @@ def test_a_lookup_makes_one_query_even_after_a_new_snapshot(store, eager_snapsho
     assert query.call_count == 2
 
 
+@pytest.mark.slow
 def test_the_old_copy_answers_while_a_moved_base_is_copied(store, monkeypatch):
     topic = create(store)
     topic.push({"id": 1, "text": "secret"})
@@ -152,6 +157,8 @@ def test_a_copy_does_not_hide_that_retention_dropped_rows(store):
     assert copies_of(topic) == []
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("end", ["history", "empty", "delete", "idle"])
 def test_erased_rows_leave_the_disk_cache_without_another_lookup(store, monkeypatch, end):
     monkeypatch.setattr(caching, "CHECK_S", 0.02)
@@ -191,6 +198,7 @@ def test_an_evicted_copy_is_released(store):
     assert topic.get(1)["id"] == 1
 
 
+@pytest.mark.slow
 def test_a_copy_that_is_far_behind_catches_up_in_steps_and_then_follows(store, monkeypatch):
     monkeypatch.setattr(filling, "STEP_BYTES", 1)
     monkeypatch.setattr(keeper, "_TAILING_S", 600)
@@ -228,6 +236,7 @@ def test_a_planned_lookup_gets_the_rows_at_its_end(store):
     assert store.hot.stats()["lookup_misses"] == earlier_misses + 1  # only the key that has changed since
 
 
+@pytest.mark.slow
 def test_an_unfiltered_lookup_uses_a_copy_but_earns_none(store, eager_snapshots):
     topic = create(store, sequence_by="n")
     topic.delete({"id": 1, "n": 5})
@@ -284,6 +293,7 @@ def test_a_lookup_that_waited_sees_all_of_a_commit_that_another_added_in_part(st
         assert topic.get_many(range(100))["n"].to_pylist() == [2] * 100
 
 
+@pytest.mark.slow
 def test_small_writes_to_many_partitions_are_added_ahead_of_lookups(store, monkeypatch):
     monkeypatch.setattr(keeper, "_TAILING_S", 600)
     topic = create(store, partitions=12)
@@ -296,6 +306,7 @@ def test_small_writes_to_many_partitions_are_added_ahead_of_lookups(store, monke
         assert topic.get_many(range(100))["n"].to_pylist() == [2] * 100
 
 
+@pytest.mark.slow
 def test_filters_on_the_key_earn_and_use_a_copy(store):
     topic = create(store, partitions=3)
     where = f"id IN ({', '.join(map(str, range(20, 120)))})"
@@ -307,6 +318,7 @@ def test_filters_on_the_key_earn_and_use_a_copy(store):
         assert topic.table(where=where) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sequence_by", [None, "n"])
 def test_a_feed_that_keeps_up_takes_earlier_rows_from_a_copy(store, eager_snapshots, monkeypatch, sequence_by):
     monkeypatch.setattr(demand, "MIN_KEYS", 1)
@@ -326,7 +338,7 @@ def test_a_feed_that_keeps_up_takes_earlier_rows_from_a_copy(store, eager_snapsh
     assert feed == feed_of(topic.read().read_all().to_pylist(), sequence_by)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_threads_see_whole_commits_and_every_acknowledged_one(store, monkeypatch):
     monkeypatch.setattr(keeper, "TAILING_RECORDS", 1)
     monkeypatch.setattr(keeper, "_MAX_DISK_RUNS", 2)

@@ -29,6 +29,7 @@ def create(store, name="t", **settings):
     return store.create_topic(name, schema={"id": int, "n": int, "step": int}, key="id", sync="none", **settings)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("settings", [{}, {"sequence_by": "n"}], ids=str)
 @pytest.mark.slow
 def test_lookups_match_a_dictionary_and_scan_each_record_once(store, scanned, settings):
@@ -67,6 +68,7 @@ def test_a_lookup_at_an_earlier_end_uses_the_index_only_for_unchanged_keys(store
     assert (before_last_change(b"2"), topic.get(2)["n"], scanned) == ([2], 3, [3, 2])
 
 
+@pytest.mark.slow
 def test_without_room_a_topic_keeps_some_indexes_and_displaces_other_topics(store, scanned, monkeypatch):
     monkeypatch.setattr(tail_index, "MAX_BYTES", 15_000)  # for one of these partitions
     keys, topics = list(range(1000)), [create(store, name, partitions=2) for name in "ab"]

@@ -17,6 +17,7 @@ from tests.support.tables import pass_history
 from tests.support.versions import create, history, ids, ids_after, replace, rows, staged
 
 
+@pytest.mark.slow
 def test_appends_are_forgotten_before_corrections(store):
     topic = create(store, key="id")
     topic.push_many(rows(1, 2))
@@ -44,6 +45,8 @@ def test_only_versions_within_the_history_stay_readable(store):
     assert ids(topic, version=2) == ids(store.restore_topic("t", version=2)) == [1, 2]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 def test_retired_topics_are_deleted_by_maintenance_later_swaps_or_a_rename(store, monkeypatch):
     def count_after(swaps):
         for _ in range(swaps):
@@ -59,6 +62,7 @@ def test_retired_topics_are_deleted_by_maintenance_later_swaps_or_a_rename(store
     assert count_after(0) == 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["repair", "backup"])
 def test_lost_numbers_are_never_reused(tmp_path, how):
     path = tmp_path / "store"
@@ -117,6 +121,7 @@ def test_versions_cover_an_older_release_and_continue_after_a_migration(tmp_path
         ]
 
 
+@pytest.mark.slow
 def test_commands_list_and_restore_versions(tmp_path):
     def run(*arguments):
         return run_cli(["topic", *arguments, "--store", str(tmp_path)])
@@ -130,6 +135,8 @@ def test_commands_list_and_restore_versions(tmp_path):
         assert ids(store.topic("t")) == [1, 2]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("is_altered", [True, False])
 def test_version_with_all_rows_in_the_base_is_refused_after_emptying(store, is_altered):
     topic = create(store, key="id", history="1 day")
@@ -165,6 +172,7 @@ def test_migration_keeps_retired_topics_following_subscribers_and_dead_letter_so
         assert ids(store.overwrite_topic("t", rows(9))) == [9]
 
 
+@pytest.mark.slow
 def test_subscriber_still_follows_replacements_after_a_repair(tmp_path):
     with jjq.open(tmp_path, maintenance=False) as store:
         topic = create(store)
@@ -178,6 +186,7 @@ def test_subscriber_still_follows_replacements_after_a_repair(tmp_path):
         assert store.subscriber("s").pop().value["id"] == 2
 
 
+@pytest.mark.slow
 def test_repair_keeps_the_sources_and_restrictions_of_dead_letters(tmp_path):
     def entries(store):
         _, found = store.context.catalog.driver.table("meta")

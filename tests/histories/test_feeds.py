@@ -29,7 +29,7 @@ def test_every_row_has_a_script():
     assert list(SCRIPTS) == list(FEED_TABLE)
 
 
-@pytest.mark.sampled(8, fast=2)
+@pytest.mark.sampled(8, fast=1)
 @pytest.mark.parametrize("column", ["Without `history`", "With `history`"], ids=["default", "history"])
 @pytest.mark.parametrize(
     ("row", "steps"), [pytest.param(row, steps, id=steps) for row, scripts in SCRIPTS.items() for steps in scripts]

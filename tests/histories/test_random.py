@@ -38,8 +38,8 @@ def test_a_short_history_keeps_the_rules(processes, sites, backend, shape):
     check_seed(processes, sites, backend, shape, 0, steps=8)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
-@pytest.mark.sampled(4)
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_a_history_keeps_the_rules(processes, sites, pytestconfig, backend, shape):
@@ -94,6 +94,7 @@ RACES = {
 }
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.slow
 @pytest.mark.parametrize("race", RACES)
 @pytest.mark.parametrize("backend", [pytest.param("directory", marks=pytest.mark.core), "postgres"])

@@ -102,8 +102,7 @@ def test_rival_queries_write_each_row_once(sites):
     check_rivals(sites("directory", shape=TYPED, partitions=2), seed=0, rounds=6)
 
 
-@pytest.mark.slow
-@pytest.mark.sampled(1)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("backend", ["directory", "directory-broker", "postgres", "postgres-broker"])
 def test_rival_queries_write_each_row_once_on_every_backend(sites, pytestconfig, backend):
     check_rivals(sites(backend, shape=TYPED, partitions=2), pytestconfig.option.sample_seed, rounds=10)

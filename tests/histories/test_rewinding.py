@@ -133,8 +133,7 @@ def test_only_accepted_rows_are_missing_after_restores(sites):
     check_restores(sites("directory", shape=TYPED, partitions=2), seed=0, key="n")
 
 
-@pytest.mark.slow
-@pytest.mark.sampled(2)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("key", [None, "n"])
 @pytest.mark.parametrize("backend", ["directory", "directory-broker", "postgres", "postgres-broker"])
 def test_only_accepted_rows_are_missing_on_every_backend(sites, pytestconfig, backend, key):

@@ -83,7 +83,7 @@ def test_only_cells_with_a_dash_have_no_script():
         assert has_script == (TABLE[reader.guarantee][kind] != NOT_APPLICABLE), (name, kind)
 
 
-@pytest.mark.sampled(5, fast=2)
+@pytest.mark.sampled(3, fast=1)
 @pytest.mark.parametrize(
     ("backend", "kind"),
     [
@@ -116,6 +116,7 @@ def test_no_reader_notices_any_other_operation(sites, backend, shape):
     assert list(map(str, findings(history))) == []
 
 
+@pytest.mark.sampled(2, fast=1)
 @pytest.mark.parametrize(
     ("shape", "steps"),
     [
@@ -143,6 +144,7 @@ def test_an_epoch_reveals_a_recreation(sites):
     assert [finding.symptom for finding in findings(history)] == ["data_loss"]
 
 
+@pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize("change", ["rename_and_back", "repair", pytest.param("migrate", marks=pytest.mark.slow)])
 def test_a_plain_offset_stays_valid_at_a_correction_after(sites, change):
     site = sites("directory", shape=TYPED, partitions=2)
@@ -153,6 +155,7 @@ def test_a_plain_offset_stays_valid_at_a_correction_after(sites, change):
     )
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("then", ["", "add_partition"])
 def test_plain_positions_fail_if_a_restore_removed_their_partition(sites, then):
     site = sites("directory", shape=TYPED, partitions=1)

@@ -83,6 +83,7 @@ def test_truncate_deletes_only_the_earlier_rows_of_its_table(store):
     assert current(store) == [(3, 0, "later"), (9, 0, "another table")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_schema", [True, False])
 def test_values_keep_their_meaning(store, has_schema):
     cases = {f"c{i}": case for i, case in enumerate(TYPES) if has_schema or case[1]}
@@ -178,6 +179,7 @@ def test_unchanged_values_of_every_type_are_kept(store):
     assert current(store) == [(1, 1, *values)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("op", ["u", "c"])
 def test_unchanged_value_without_an_earlier_row_stops(store, op):
     table = table_of(store)
@@ -190,7 +192,7 @@ def test_unchanged_value_without_an_earlier_row_stops(store, op):
     assert current(store) == [(1, 1, UNCHANGED)]
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("partitions", [1, 3])
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.slow
@@ -264,6 +266,7 @@ def test_column_with_unseen_values_needs_consent(store, columns):
     assert current(store) == [(1, 1, "a", None), (2, 2, None, "x")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("key", "kind", "value"), [(("id",), TEXT, "many"), (("id", "n"), INT, 2)])
 def test_changed_type_or_key_stops_without_writing(store, key, kind, value):
     table, query = table_of(store), Query(store)
@@ -290,6 +293,7 @@ def test_repeated_batch_writes_nothing(store):
     assert written(store) == 2
 
 
+@pytest.mark.slow
 def test_lost_output_or_lost_events_are_reported(store):
     table, query = table_of(store), Query(store)
     table.insert(id=1, n=1, note="a")

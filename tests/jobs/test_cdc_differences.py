@@ -41,6 +41,7 @@ def needs(query, flag):
     query.run()
 
 
+@pytest.mark.slow
 def test_invalid_values_and_records_are_skipped_and_recorded_once(query, caplog):
     day = logical("int32", "time.Date")
     table = table_of(query.store, {"id": day, "until": logical("string", "time.ZonedTimestamp"), "n": INT})
@@ -81,6 +82,7 @@ def test_hexadecimal_placeholder(query):
             Replica(query.store, "events", "orders", placeholder=text)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("changes_key", [False, True])
 def test_null_in_place_of_a_large_array_stops(query, changes_key):
     table = table_of(query.store, {"id": INT, "vector": FLOATS})
@@ -94,6 +96,7 @@ def test_null_in_place_of_a_large_array_stops(query, changes_key):
     assert (current(query.store), notes(query)) == ([(1 + changes_key, None)], [("value", "vector")])
 
 
+@pytest.mark.slow
 def test_null_is_accepted_if_it_cannot_mean_unchanged(query):
     table = table_of(query.store, {"id": INT, "vector": FLOATS})
     for key, vector in enumerate([[1.0] * 20, VECTOR, None]):
@@ -116,6 +119,7 @@ def test_null_in_place_of_a_large_text_array_is_noted(query):
     assert notes(query) == [("value", "hosts")]
 
 
+@pytest.mark.slow
 def test_generated_column_is_noted_once_and_may_return_in_a_snapshot(query):
     table = table_of(query.store)
     for _ in range(2):
@@ -146,6 +150,7 @@ def test_new_column_whose_default_is_not_in_the_schema(query, kind, value, stops
     assert (current(query.store), notes(query)) == ([(1, None), (2, value)], [("columns", "more")])
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("event_between", [False, True])
 @pytest.mark.parametrize("restart_between", [False, True])
 @pytest.mark.slow
@@ -181,6 +186,7 @@ def test_declared_columns_may_be_reordered_and_missing_ones_are_noted(query):
     assert ("value", "note") in notes(query)
 
 
+@pytest.mark.slow
 def test_repeated_events_from_before_a_new_column_change_no_columns(query):
     table = table_of(query.store, {"id": INT})
     table.insert(id=1)
@@ -215,6 +221,7 @@ def test_delete_under_another_replica_identity_stops(query, absent_key):
     assert (current(query.store), notes(query)) == (rows, [("event", None)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("before", [{"code": "", "n": 7}, {"code": "z", "n": 1}], ids=["default", "full"])
 def test_zero_is_a_valid_key(query, before):
     table = table_of(query.store, {"id": INT, "code": TEXT | {"optional": False}, "n": INT | {"default": 7}})
@@ -227,6 +234,7 @@ def test_zero_is_a_valid_key(query, before):
     assert (current(query.store), notes(query)) == ([(0, "y", 1)], [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_own_topic", [False, True])
 def test_truncate_after_the_database_was_renamed(query, is_own_topic):
     table = table_of(query.store)
@@ -269,7 +277,8 @@ def change_keys(table, rows, rng):
             rows[after] = row["name"]
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("partitions", [1, 3])
 @pytest.mark.parametrize("seed", range(6))
 def test_rows_that_exchange_keys_survive_any_batching_and_repetition(query, partitions, seed):

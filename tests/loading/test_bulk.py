@@ -17,6 +17,7 @@ from tests.support.loading import load
 USUAL = '{"n": 1, "x": 0.125, "at": "2021-06-07", "tags": [], "o": {}, "none": null}\n'
 
 
+@pytest.mark.sampled(5, fast=2)
 @pytest.mark.parametrize(
     "unusual",
     [
@@ -73,6 +74,8 @@ def test_one_long_csv_number_among_doubles_keeps_its_digits(tmp_path, last, kind
     assert found.to_pylist() == list(map(float if kind == pa.float64() else Decimal, cells))
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("name", "start", "item", "end"),
     [
@@ -93,6 +96,7 @@ def test_oversized_row_is_refused_before_it_is_split(tmp_path, name, start, item
         tracemalloc.stop()
 
 
+@pytest.mark.slow
 def test_commas_in_a_json_string_do_not_count_as_values(tmp_path):
     text = "," * (MAX_JSON_VALUES + 1)
     assert load(tmp_path / "in.jsonl", json.dumps({"a": text}))["a"].to_pylist() == [text]

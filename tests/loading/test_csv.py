@@ -130,6 +130,7 @@ def test_malformed_rows_can_be_dropped_or_filled_with_null(path):
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("batch_bytes", [17, 1 << 20])
 def test_random_text_survives_any_batch_boundary(path, batch_bytes):
     rng, text = random.Random(1), io.StringIO()

@@ -206,6 +206,8 @@ def test_time_range_is_not_a_timestamp(tmp_path, name, text):
     assert table["v"].to_pylist() == [dt.datetime(2021, 6, 7, 17, 30, tzinfo=dt.UTC)]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("first", [r'"a\\b"', '"a""b"'])
 def test_quoting_does_not_change_after_rows_that_depend_on_it(path, first):
     text = "v,w\n{},x\n" + f"y,{'z' * 999}\n" * 200 + '"5\\" nail",x\n'

@@ -184,6 +184,8 @@ def test_the_lowest_time_of_a_segment_is_known_whichever_process_has_appended_it
     assert (segment.start, segment.end, segment.min_timestamp, segment.max_timestamp) == (0, 6, US + 1, US + 9)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("sync", ["always", "interval", "none"])
 @pytest.mark.parametrize("count", [1, 63, 64, 65, 200])
 def test_any_amount_appended_by_others_is_picked_up(store: jjq.Store, count: int, sync: str) -> None:

@@ -33,6 +33,7 @@ def before_each_index(monkeypatch, action):
         monkeypatch.setattr(module, "consistent_end_offsets", take)
 
 
+@pytest.mark.sampled(fast=4)
 @pytest.mark.parametrize("read", READS)
 @pytest.mark.parametrize("writes", [[[0, 1, 2]], [[0], [2]], [[0, 1], [2]]], ids=["commit", "pushes", "both"])
 def test_ends_are_a_state_that_the_topic_had(store, monkeypatch, read, writes):

@@ -114,6 +114,7 @@ def test_a_group_whose_writer_is_interrupted_before_writing_is_retried(pushes: P
     assert sorted(pushes.stored()) == [b"b", b"c", b"first"]
 
 
+@pytest.mark.sampled(fast=2)
 @pytest.mark.parametrize("error", [KeyboardInterrupt, RuntimeError])
 @pytest.mark.parametrize("victim", [0, 1], ids=["writer", "follower"])
 def test_an_interrupt_at_any_point_loses_duplicates_and_blocks_nothing(

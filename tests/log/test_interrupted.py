@@ -145,7 +145,7 @@ def test_pushes_continue_after_an_interrupted_commit(code: CodeType, line: int, 
         assert topic.read().read_all()["value"].to_pylist() == [b"first", b"third"]
 
 
-@pytest.mark.sampled(fast=30)
+@pytest.mark.sampled(40, fast=30)
 @pytest.mark.parametrize("begun", [False, True], ids=["first", "next"])
 @pytest.mark.parametrize(
     ("code", "line"), places(Producer.push, Producer._add_locked, PendingBatch.add, threading.Thread.start), ids=named
@@ -242,6 +242,7 @@ WRITES: dict[str, Callable[[jjq.Store, int], object]] = {
 }
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("write", WRITES)
 @pytest.mark.slow
 def test_interrupt_at_any_function_entry_leaves_no_file_locked(write: str, tmp_path: Path) -> None:

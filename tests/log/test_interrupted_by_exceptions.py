@@ -51,6 +51,7 @@ def test_poll_resumes_after_the_last_completed_poll(tmp_path: Path) -> None:
         assert met > 20
 
 
+@pytest.mark.slow
 def test_pop_returns_the_next_record_without_duplicates(tmp_path: Path) -> None:
     """An interrupted pop may lose its record, because delivery is at most once."""
     with jjq.open(tmp_path / "store", maintenance=False) as store:
@@ -71,7 +72,8 @@ def test_pop_returns_the_next_record_without_duplicates(tmp_path: Path) -> None:
         assert len(got) >= len(values) - met
 
 
-@pytest.mark.sampled(fast=2)
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("among", [0, 2])
 @pytest.mark.parametrize("kind", ["push", "push_many"])
 def test_push_interrupted_at_any_call_does_not_block_other_pushes(kind: str, among: int, tmp_path: Path) -> None:

@@ -1,6 +1,7 @@
 """pyarrow can read the messages that jjq encodes without it."""
 
 import pyarrow as pa
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -43,6 +44,7 @@ def test_lists_are_read_back_by_pyarrow(values: list[bytes | None], data: st.Dat
     assert found.column(3).to_pylist() == values
 
 
+@pytest.mark.slow
 @given(ITEMS, st.data())
 def test_headers_are_read_back_by_pyarrow(values: list[bytes | None], data: st.DataObject) -> None:
     rows = len(values)

@@ -136,6 +136,8 @@ def test_request_with_a_stale_partition_count_is_not_served(path: Path, pushers:
     waits.leave()
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("change", [{"sync": "none"}, {"sync": "interval"}])
 def test_unsynced_topic_serves_no_requests(
     path: Path, pushers: Callable[[int], list[Pusher]], change: dict[str, Any]

@@ -21,6 +21,7 @@ from tests.support.stores import flip, paths
 pytestmark = pytest.mark.skipif(not platform.BYTE_LOCKS, reason="the system has no locks of the open file")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["write", "sync", "answer", "entry", "half an entry"])
 def test_each_process_writes_its_own_value_if_the_leader_fails(
     path: Path, pushers: Callable[[int], list[Pusher]], kind: str
@@ -244,6 +245,8 @@ def test_unreadable_index_reports_an_unknown_outcome(
     other.topic.push(b"goes on")
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("shape", ["garbage", "ones", "short", "empty", "gone", "directory"])
 def test_corrupt_waiting_file_harms_no_push(path: Path, pushers: Callable[[int], list[Pusher]], shape: str) -> None:
     one, other = pushers(2)

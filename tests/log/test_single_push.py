@@ -105,6 +105,7 @@ sys.exit("pandas" in sys.modules)
 """
 
 
+@pytest.mark.slow
 def test_a_push_does_not_wait_for_pandas(tmp_path: Path) -> None:
     importlib.import_module("pandas")  # checks that it is installed
     subprocess.run([sys.executable, "-c", ONE_PUSH, str(tmp_path / "store")], check=True)
@@ -124,7 +125,7 @@ sys.exit("pandas" in sys.modules)
 """
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_first_record_does_not_wait_for_pandas(tmp_path: Path) -> None:
     importlib.import_module("pandas")
     with jjq.open(tmp_path / "store") as store:

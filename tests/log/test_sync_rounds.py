@@ -54,6 +54,8 @@ def ends(topic):
     return [each.end for each in topic.offsets()]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("partitions", [1, 100])
 def test_rounds_of_pushes_commits_and_topic_changes(store, waits, partitions):
     topic = store.create_topic("t", partitions=partitions)
@@ -65,6 +67,7 @@ def test_rounds_of_pushes_commits_and_topic_changes(store, waits, partitions):
     assert counted(waits, store.delete_topic, "t") == 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("partitions", [1, 100])
 def test_rounds_of_rolling_and_compaction(store, waits, partitions):
     topic = store.create_topic("t", partitions=partitions)
@@ -76,6 +79,7 @@ def test_rounds_of_rolling_and_compaction(store, waits, partitions):
     assert sorted(values(topic)) == sorted(KEYS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("partitions", [1, 100])
 def test_rounds_of_an_idempotent_producer(store, waits, partitions):
     topic = store.create_topic("t", partitions=partitions)
@@ -92,6 +96,7 @@ def test_rounds_of_an_idempotent_producer(store, waits, partitions):
     assert (counted(waits, produce, 1), sum(ends(topic))) == (2, 2 * partitions + len(KEYS))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("partitions", [1, 100])
 def test_rounds_of_an_interval_topic(tmp_path, waits, partitions):
     with jjq.open(tmp_path, maintenance=False) as store:
@@ -100,6 +105,7 @@ def test_rounds_of_an_interval_topic(tmp_path, waits, partitions):
         assert counted(waits, store.context.storage.appender._syncer.stop) == 1
 
 
+@pytest.mark.slow
 def test_a_push_through_a_broker_takes_one_round(store, waits):
     push(store.create_topic("t", partitions=100))
     with connected(store) as client:
@@ -118,6 +124,7 @@ def test_syncs_overlap_and_nothing_is_visible_before_them(store, monkeypatch):
     assert (seen, sum(ends(topic))) == ([1000], 2000)
 
 
+@pytest.mark.slow
 @linux
 @pytest.mark.parametrize("is_remote", [False, True])
 def test_a_push_reports_the_partition_whose_sync_failed(store, is_remote):
@@ -135,6 +142,7 @@ def test_a_push_reports_the_partition_whose_sync_failed(store, is_remote):
         assert sorted(values(topic)) == sorted(KEYS * 2)
 
 
+@pytest.mark.slow
 @linux
 @pytest.mark.parametrize("suffix", [".arrow", ".index"])
 def test_a_commit_writes_nothing_if_one_sync_fails(store, suffix):
@@ -191,6 +199,7 @@ def test_a_failed_sync_is_not_lost_in_an_interrupt(monkeypatch):
     assert failures == [2]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("stride", [23, pytest.param(1, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("after_commit", [False, True])
 def test_an_interrupted_push_leaves_no_lock_and_no_part_twice(store, after_commit, stride):
@@ -216,6 +225,7 @@ def test_an_interrupted_push_leaves_no_lock_and_no_part_twice(store, after_commi
     assert len(values(topic)) == sum(ends(topic))
 
 
+@pytest.mark.slow
 def test_threads_share_the_rounds_of_wide_pushes(store):
     topic = store.create_topic("t", partitions=8)
 
@@ -238,6 +248,7 @@ def test_a_push_is_routed_again_if_partitions_were_added(store):
     assert sum(ends(topic)) == 2000
 
 
+@pytest.mark.slow
 @linux
 def test_wide_writes_stay_within_a_low_limit_on_open_files(store, monkeypatch):
     topic = store.create_topic("t", partitions=100)
@@ -290,6 +301,8 @@ push()
 """
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @linux
 @pytest.mark.parametrize("ending", [FORK, "atexit.register(push)", NO_THREADS], ids=["fork", "exit", "no threads"])
 def test_a_wide_push_completes_after_a_fork_and_at_exit(store, ending):
@@ -298,6 +311,7 @@ def test_a_wide_push_completes_after_a_fork_and_at_exit(store, ending):
     assert sum(ends(topic)) == 2000
 
 
+@pytest.mark.slow
 @linux
 @pytest.mark.parametrize("written", [(), (0, 2), (0, 1, 2, 3)])
 def test_a_restarted_broker_writes_only_the_missing_parts(store, monkeypatch, written):

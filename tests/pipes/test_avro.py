@@ -75,6 +75,7 @@ TYPES = {
 }  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("with_bad_record", [False, True])
 def test_types(registry, with_bad_record):
     kinds, values, types, row = ({name: each[i] for name, each in TYPES.items()} for i in range(4))
@@ -126,6 +127,7 @@ def test_value_that_is_not_a_record(registry):
     assert decode(registry, serialized(registry.url, "string", ["a"])).rows == [{"value": "a"}]
 
 
+@pytest.mark.slow
 def test_bad_records_are_rejected_alone(registry):
     [good] = serialized(registry.url, record("R", n="int", s="string"), [{"n": 1, "s": "abc"}])
     bad = [
@@ -174,6 +176,7 @@ def test_credentials_come_from_the_environment(registry, monkeypatch, variable, 
     assert "secret" not in str(raised.value)
 
 
+@pytest.mark.slow
 def test_field_that_becomes_a_union_keeps_plain_values(registry):
     def version(kind, value):
         nested = {"o": record("O", x=kind), "l": {"type": "array", "items": kind}, "m": {"type": "map", "values": kind}}
@@ -202,6 +205,7 @@ def payments(registry, branches, *values):
     return serialized(registry.url, record("Order", pay=["null", *branches]), [{"pay": each} for each in values])
 
 
+@pytest.mark.slow
 def test_record_that_gains_branches_keeps_its_columns(registry):
     old = payments(registry, [CARD], {"amount": 5})
     new = payments(registry, [CASH, CARD], ("Card", {"amount": 7}), ("Cash", {"amount": 8}), None)
@@ -240,6 +244,7 @@ def test_conflicting_and_excess_fields_are_rescued(registry):
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rescue", [False, True])
 def test_bytes_in_a_string_column_do_not_depend_on_their_batch(registry, rescue):
     schema = record("R", a="bytes", b={"type": "array", "items": "bytes"})

@@ -30,6 +30,7 @@ def test_altered_pipe_keeps_its_backlog(store, through_broker):
     assert (table.schema.field("n").type, table.config.history_us) == (pa.int16(), 86_400 * 10**6)
 
 
+@pytest.mark.slow
 def test_invalid_changes_change_nothing(store, through_broker):
     piped(store, {"id": 1, "n": 1}, key="id")
     before = store.pipe("table")
@@ -68,6 +69,7 @@ def test_rebuild_replaces_the_table_and_its_dead_letters(store, through_broker):
     assert ([each.name for each in store.pipes()], store.verify().problems) == (["table"], [])
 
 
+@pytest.mark.slow
 def test_interrupted_rebuild_holds_retention_and_is_completed_later(store, monkeypatch):
     source = piped(store, *({"id": n} for n in range(5)))
     source.push_file(b"large")
@@ -107,6 +109,8 @@ def test_failed_or_cancelled_rebuild_leaves_nothing(store):
     assert (store.pipe("table"), store.topic("table").id, drafts(store)) == before
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("loss", ["emptied", "recreated", "other rows", "other letters"])
 def test_rebuild_removes_rows_only_if_told_to(store, loss):
     source = piped(store, {"id": 1}, b"junk")
@@ -239,6 +243,8 @@ def test_copied_rows_are_not_added_again(store):
     assert (progress(store, "copy")[2], column(store, topic="copy")) == (1, [1, 2])
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("sequence_by", [None, "v"])
 @pytest.mark.parametrize("apart", [False, True])
 def test_retry_undoes_no_later_change(store, sequence_by, apart):
@@ -300,6 +306,7 @@ def test_retry_rescues_if_the_original_pipe_does(store, on_error, rescued):
     assert column(store, "_rescued") == rescued
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("on_error", ["stop", "rescue"])
 @pytest.mark.slow
 def test_rebuild_passes_the_records_that_were_skipped(store, on_error):
@@ -415,6 +422,7 @@ def test_positions_outlast_any_number_of_corrections(store, conditions, kept):
     assert column(store) == [*kept, 5]
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 @pytest.mark.parametrize("key", [None, "id"])
 def test_overwritten_table_is_filled_again_once_it_is_emptied(store, key):

@@ -27,6 +27,7 @@ def needs_consent(store, **settings):
     return store.rebuild_pipe("table", accept_loss=True, **settings).rebuilt
 
 
+@pytest.mark.slow
 def test_rows_that_would_become_dead_letters(store, through_broker):
     piped(store, {"id": "a"}, {"id": "b"}, {"id": "3"})
     assert needs_consent(store, schema={"id": int}) == {
@@ -35,6 +36,8 @@ def test_rows_that_would_become_dead_letters(store, through_broker):
     }
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.embedded
 @pytest.mark.parametrize("key", [None, "id"])
 @pytest.mark.parametrize("first", [[{"id": 1}], [{"id": 1}, {"id": 2}], [b"junk"]])
@@ -47,6 +50,7 @@ def test_records_of_an_earlier_source_with_the_same_name(store, key, first):
     assert column(store) == [9]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.embedded
 @pytest.mark.parametrize("change", ["delete", "update", "null", "empty"])
 @pytest.mark.slow
@@ -62,6 +66,7 @@ def test_correction_that_the_history_no_longer_shows(store, change):
     assert column(store, "n") == [1, 2]
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 @pytest.mark.parametrize("settings", [{}, {"epoch_unit": "ms"}, {"schema": {"id": str}}])
 def test_altered_setting_would_change_earlier_rows(store, settings):
@@ -95,6 +100,7 @@ def test_added_columns_keep_their_type_and_position(store, through_broker):
     assert (column(store, "price"), column(store, "zip")) == ([None, Decimal("0.1")], [None, "90210"])
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_records_that_the_pipe_has_not_applied_are_no_loss(store):
     source = source_of(store, {"id": 0})
@@ -107,6 +113,7 @@ def test_records_that_the_pipe_has_not_applied_are_no_loss(store):
     assert (sorted(column(store)), records(store, "table.dead")) == ([0, 1, 2, 4], [])
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 @pytest.mark.parametrize("key", [None, "id"])
 def test_large_table_is_compared_in_parts(store, monkeypatch, key):
@@ -126,6 +133,7 @@ def test_large_table_is_compared_in_parts(store, monkeypatch, key):
         store.rebuild_pipe("table")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("writer", ["pipe", "user"])
 def test_write_just_before_the_swap_is_not_lost(store, monkeypatch, writer):
     source, real, seen = piped(store, {"id": 1}), swap.swap, []
@@ -183,6 +191,7 @@ def test_rescued_values_would_be_removed(store, name):
     assert (column(store, name)[2], column(store, "_rescued")) == (exact, [None] * 3)
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_erased_rescued_value_would_return(store):
     piped(store, {"id": 1, "n": 1}, {"id": 2, "n": 2}, {"id": 3, "n": "x"}, on_error="rescue")
@@ -191,6 +200,7 @@ def test_erased_rescued_value_would_return(store):
     assert column(store, "_rescued") == [None, None, '{"n":"x"}']
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_copy_of_a_row_would_be_removed(store):
     piped(store, {"id": 1}, {"id": 2})
@@ -200,6 +210,7 @@ def test_copy_of_a_row_would_be_removed(store):
     assert (report["before"]["rows"], column(store)) == (3, [1, 2])
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_pipe_does_not_warn_of_its_own_reads_of_a_compacted_table(store, caplog):
     events = table_of(store)
@@ -229,6 +240,7 @@ def test_rows_that_were_deleted_between_two_pipes_would_return(store, condition)
     assert column(store) == [1, 2, 3]
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_second_rebuild_can_change_the_sequence(store):
     piped(store, {"id": 1, "n": 2}, {"id": 1, "n": 1}, key="id")
@@ -248,6 +260,7 @@ def correct(store, change, **settings):
     store.create_pipe("orders", "table", start="latest", **settings)
 
 
+@pytest.mark.sampled(4, fast=2)
 @pytest.mark.embedded
 @pytest.mark.parametrize("is_corrected", [False, True])
 @pytest.mark.parametrize(
@@ -282,6 +295,7 @@ def test_erased_value_would_return_beside_a_rescued_one(store, erased):
     assert column(store, "mail") == [None, None, "a"]
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_deleted_row_of_a_retried_letter_would_return(store):
     piped(store, {"id": 1, "n": 1}, {"id": 2, "n": 2}, {"id": 3, "n": "x"})

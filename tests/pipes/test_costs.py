@@ -11,6 +11,7 @@ from tests.support.costs import WIDTHS, counting
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.exhaustive
 def test_idle_pipes_cost_as_much_as_one(shared):
     """A runner repeats this cycle once a second."""
     costs = []

@@ -44,8 +44,8 @@ def test_each_kind_of_event_is_applied_once(store, through_broker, caplog):
     assert [each.name for each in store.topics()] == ["events", "orders"]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.embedded
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("has_schema", [True, False])
 @pytest.mark.parametrize(("partitions", "flattened"), [(1, False), (3, False), (1, True), (3, "with positions")])
@@ -175,6 +175,7 @@ def test_events_without_schemas_need_columns_and_units(store):
     assert rows(store) == [(date(1970, 1, 3), *[None] * 6, True)]
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 @pytest.mark.parametrize("flattened", [False, True])
 def test_avro_events(store, registry, flattened):
@@ -206,6 +207,7 @@ def test_value_that_does_not_fit_is_rescued_or_gets_another_type(store):
     assert rows(store) == [(1, "0." + "3" * 20, "infinity")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("on_error", [None, "dead_letter"])
 def test_columns_whose_earlier_values_are_unknown_need_consent(store, on_error):
     table = table_of(store)
@@ -221,6 +223,7 @@ def test_columns_whose_earlier_values_are_unknown_need_consent(store, on_error):
     assert (rows(store), store.rebuild_pipe("orders").dead, rows(store)) == (expected, 0, expected)
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_changed_type_needs_a_rebuild(store):
     table = table_of(store)
@@ -233,6 +236,7 @@ def test_changed_type_needs_a_rebuild(store):
     assert rows(store) == [(1, "1", "a"), (2, "many", "b")]
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("fault", ["junk", "object", "placeholder", "surrogate", "key", "reserved"])
@@ -287,6 +291,7 @@ def test_unsuitable_settings_are_refused(store):
         mirror(store)
 
 
+@pytest.mark.sampled(fast=2)
 @pytest.mark.embedded
 @pytest.mark.parametrize(
     ("schema", "value", "placeholder"),
@@ -341,6 +346,7 @@ def test_plain_pipe_reads_numbers_with_their_own_scale(registry, encoding, colum
     assert found == ({"x": column or pa.decimal128(38, 18)}, [{"x": expected}], {})
 
 
+@pytest.mark.sampled(fast=1)
 @pytest.mark.embedded
 @pytest.mark.parametrize(("flattened", "has_schema"), [(False, True), (True, True), (False, False)])
 def test_declared_names_match_fields_in_any_case(store, flattened, has_schema):

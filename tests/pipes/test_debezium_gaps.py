@@ -38,6 +38,7 @@ def test_update_waits_for_the_retry_of_a_skipped_record(store, is_one_batch):
     assert rows(store) == [(1, 3, "new", None)]
 
 
+@pytest.mark.slow
 def test_snapshot_replaces_a_skipped_record_that_was_discarded(store):
     table = with_gap(store, None)
     store.run_pipes()
@@ -128,6 +129,7 @@ def with_loss(store, **options):
     return table
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flattened", [False, True])
 @pytest.mark.parametrize("key", [1, 2], ids=["same key", "changed key"])
 def test_no_value_is_taken_from_before_lost_records(store, flattened, key):
@@ -158,6 +160,7 @@ def test_retry_takes_no_value_from_before_lost_records(store):
     assert rows(store) == [(1, None, None, '{"note":null,"n":"odd"}')]
 
 
+@pytest.mark.slow
 def test_rows_from_before_a_power_cut_are_told_from_those_that_reuse_their_offsets(tmp_path, monkeypatch):
     with jjq.open(tmp_path / "store", maintenance=False) as store:
         table = table_of(store)

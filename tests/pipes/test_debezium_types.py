@@ -85,6 +85,7 @@ ROUNDINGS = {
 }
 
 
+@pytest.mark.sampled(4, fast=1)
 @either
 @pytest.mark.parametrize("change", ROUNDINGS)
 def test_type_that_rounds_earlier_rows_needs_consent_and_a_snapshot(store, reader, change):
@@ -207,6 +208,7 @@ def test_mysql_boolean_above_one_needs_an_integer_column(store, has_schema):
     assert repr(rows(store)) == "[(0, 1), (1, 0), (2, 2)]"
 
 
+@pytest.mark.sampled(3)
 @either
 @pytest.mark.parametrize("partitions", [1, 2])
 @pytest.mark.parametrize("change", ["drop", "add", "widen"])
@@ -227,6 +229,7 @@ def test_repeated_mysql_events_are_not_an_alteration(store, reader, partitions, 
         assert output.rows() == expected
 
 
+@pytest.mark.sampled(fast=1)
 @either
 @pytest.mark.parametrize("change", ["round", "replace"])
 def test_lower_position_of_a_new_server_is_not_a_repeat(store, reader, change):
@@ -277,6 +280,7 @@ LOGS = {
 }
 
 
+@pytest.mark.sampled(5)
 @either
 @pytest.mark.parametrize("log", LOGS)
 @pytest.mark.parametrize("rounds", [True, False])
@@ -292,6 +296,7 @@ def test_type_change_across_partitions_warns_only_if_it_rounds(store, reader, ca
     assert (len(output.rows()), len(caplog.messages)) == (3, rounds)
 
 
+@pytest.mark.sampled(fast=1)
 @either
 @pytest.mark.parametrize(("old", "new", "warnings"), [(MICROS, MILLIS, 1), (MILLIS, MICROS, 0)])
 def test_late_event_of_the_old_server_warns_only_of_rounding(store, reader, caplog, old, new, warnings):
@@ -302,6 +307,7 @@ def test_late_event_of_the_old_server_warns_only_of_rounding(store, reader, capl
     assert (len(output.rows()), len(caplog.messages)) == (2, warnings)
 
 
+@pytest.mark.slow
 def test_restarted_job_finds_the_earlier_type_in_another_partition(store):
     table, output = PlacedTable(store), Job(store)
     table.place(0, MICROS, 10, 1)
@@ -373,6 +379,7 @@ def test_job_saves_types_only_when_they_change_and_not_for_a_recreated_output(st
     assert SavedTypes(store, store.create_topic("orders")).read() == {}
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("topics", "warnings"), [("*orders", 0), ("orders", 1)])
 def test_job_warns_if_its_token_cannot_save_the_types(tmp_path, caplog, topics, warnings):

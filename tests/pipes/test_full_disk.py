@@ -42,6 +42,7 @@ def _measure_before_each_write(monkeypatch):
     monkeypatch.setattr(reserve, "RECHECK_S", 0)
 
 
+@pytest.mark.slow
 def test_pipe_drains_a_source_whose_producers_are_refused(backlog, monkeypatch):
     leave_free(monkeypatch, backlog, MARGIN)
     source = backlog.topic("events")

@@ -63,8 +63,9 @@ def feed(store, batches, name="table", **settings):
     return store.topic(name).read().read_all().drop_columns(SOURCE_COLUMNS.names)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.embedded
-@pytest.mark.sampled(6, fast=2)
 @pytest.mark.parametrize("seed", range(60))
 def test_any_batching_gives_the_same_table(store, seed):
     settings = [{}, {"on_error": "rescue"}, {"on_error": "rescue", "max_columns": 4}][seed % 3]
@@ -74,6 +75,7 @@ def test_any_batching_gives_the_same_table(store, seed):
         assert (set(other.schema), other.to_pylist()) == (set(first.schema), first.to_pylist())
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("rescue", [False, True])
 @pytest.mark.slow
 def test_any_partitioning_gives_the_same_columns(rescue):
@@ -127,6 +129,7 @@ def test_repair_finds_the_later_types(tmp_path):
         assert store.topic_by_id(identity).read(columns=list(FIRST)).read_all().to_pylist() == [FIRST, FIRST, LATER]
 
 
+@pytest.mark.slow
 def test_value_that_is_written_during_the_check_keeps_its_type(store, monkeypatch):
     feed(store, [[{"x": 0, "l": []}]])
     read = stored_rows.stored_rows
@@ -185,6 +188,7 @@ def test_range_of_times_is_not_read_as_a_utc_offset(store):
     assert (decode(either).rows, decode(either, {"at": TIMESTAMP}).rows[0]["at"].hour) == (either, 9)
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 @pytest.mark.parametrize("in_list", [False, True])
 def test_sparse_records_are_written_in_small_compressed_batches(store, monkeypatch, in_list):

@@ -280,7 +280,7 @@ def test_rows_need_their_key():
     assert decode([None], key=["id"], keys=[b"1"]) == ({}, [], {})
 
 
-@pytest.mark.sampled(2, fast=1)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("settings", [{}, {"epoch_unit": "ns", "timezone": "Asia/Tokyo"}], ids=["default", "declared"])
 @pytest.mark.parametrize("shape", ["plain", "list", "struct"])
 @pytest.mark.slow

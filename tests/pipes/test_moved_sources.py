@@ -47,6 +47,8 @@ def test_refusal_counts_only_the_removed_records(store):
     assert refused.value.lost == 2
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("is_changed", [False, True])
 def test_rebuild_matches_rows_from_before_reverts_of_the_source(store, is_changed):
     source_of(store, {"id": 0}, partitions=2).push(encoded({"id": 1}), partition=1)
@@ -68,6 +70,7 @@ def test_rebuild_matches_rows_from_before_reverts_of_the_source(store, is_change
         assert (sorted(column(store)), report["after"]["dead"]) == ([0, 1, 2, 3], 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_lagging", [False, True])
 @pytest.mark.parametrize("mistake", ["delete", "load"])
 @pytest.mark.parametrize("undo", ["revert", "restore"])
@@ -91,6 +94,7 @@ def test_pipe_that_ran_across_the_undone_write_is_refused(store, undo, mistake, 
     assert store.topic("new_table").read().read_all()["id"].to_pylist() == [0, 1, 2, 3, *[4] * is_lagging, 5]
 
 
+@pytest.mark.slow
 def test_pipe_is_refused_after_a_correction_of_the_reverted_source_and_continues_at_latest(store):
     piped(store, *VALUES)
     store.delete_rows("orders", "_offset = 1")
@@ -158,6 +162,7 @@ def test_recreated_pipe_repairs_a_keyed_table_after_a_restore(store):
     assert store.topic("table").get(0)["n"] == 1
 
 
+@pytest.mark.slow
 def test_rebuilt_mirror_with_a_history_finds_earlier_values(store):
     table = table_of(store)
     mirror(store, history="1 day", on_error="rescue")

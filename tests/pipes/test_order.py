@@ -40,6 +40,7 @@ def test_backlog_across_added_partitions_equals_a_model(store, sequence_by):
     assert versions(store) == {key: row["v"] for key, row in model.items() if row}
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("error_s", [-3600, -5, 5, 3600, 10**9])
 @pytest.mark.slow
 def test_a_wrong_clock_does_not_reorder_other_records(store, monkeypatch, error_s):
@@ -123,6 +124,7 @@ def test_partition_that_the_runner_has_not_noticed_is_not_passed_over(store):
     assert (progress(store), versions(store)) == (("running", 0, 2, 0), {1: 2})
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 @pytest.mark.parametrize("check", [1, 2])
 def test_records_that_arrive_between_two_partitions_checks_keep_their_order(store, monkeypatch, check):
@@ -168,6 +170,7 @@ def test_busy_partition_gets_most_of_each_batch(store, monkeypatch):
     assert len(sizes) <= 6, sizes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("odd", [None, 0, 3 * TIME], ids=["none", "past", "future"])
 def test_pipe_without_a_key_keeps_its_partitions_together(store, monkeypatch, odd):
     monkeypatch.setattr(runner, "_PIPE_BYTES", 10_000)

@@ -100,6 +100,7 @@ def test_dead_letter_keeps_its_large_object(store):
         assert file.read() == b"large"
 
 
+@pytest.mark.slow
 def test_keyed_target_equals_a_model(store):
     source, model, chance = source_of(store, partitions=3), {}, random.Random(1)
     store.create_pipe("orders", "table", key="id", partitions=4)
@@ -143,6 +144,7 @@ def test_sequence_orders_changes_and_deletes(store):
     assert dict(zip(column(store), column(store, "v"), strict=True)) == {3: 1, 4: 2}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sequence_by", [None, "v"])
 def test_key_that_moves_between_partitions_keeps_its_last_change(store, sequence_by):
     source = source_of(store, partitions=2)
@@ -354,6 +356,7 @@ def test_pipe_is_shown_as_stopped_as_soon_as_its_source_is_deleted(store, throug
     assert [pipe.state for pipe in store.run_pipes()] == ["stopped"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rival", ["run_pipes", "pause_pipe", "delete_pipe"])
 def test_overtaken_commit_writes_nothing(store, monkeypatch, rival):
     source = source_of(store, {"id": 1})
@@ -401,6 +404,7 @@ def test_registry_outage_delays_a_pipe(store, registry, through_broker):
     assert (store.pipe("table").problem, column(store)) == (None, [1])
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_silent_registry_holds_up_no_other_pipe(store, registry):
     source_of(store, *serialized(registry.url, "long", [1]))

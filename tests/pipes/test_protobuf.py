@@ -27,6 +27,8 @@ def framed(registry, values, **options):
     return decode(values, format="protobuf", registry=registry.url, **options)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 def test_confluent_serializer_with_references_indexes_and_tombstones(store, registry, through_broker):
     compiled = Compiled(
         f"""{PROTO3} import "money.proto"; import "google/protobuf/timestamp.proto"; message Key {{ uint64 id = 1; }}
@@ -45,6 +47,7 @@ def test_confluent_serializer_with_references_indexes_and_tombstones(store, regi
     assert len(registry.requests) == 4  # the schemas of the key and the value, and the reference of each
 
 
+@pytest.mark.slow
 def test_text_schema_with_imports_and_malformed_records(registry):
     registered(registry, f"{PROTO3} message Part {{ int32 n = 1; }}", "part")
     text = f"""{PROTO3} import "a/part.proto"; import "google/type/date.proto"; import "confluent/meta.proto";
@@ -129,6 +132,8 @@ def test_unusable_settings_create_no_pipe(store, tmp_path):
     assert store.pipes() == []
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("on_error", [None, "rescue"])
 def test_unknown_fields_are_reported_until_a_rebuild_adds_them(store, through_broker, on_error):
     old = order("int32 id = 1; message P { int32 a = 1; } repeated P p = 2;")
@@ -142,6 +147,7 @@ def test_unknown_fields_are_reported_until_a_rebuild_adds_them(store, through_br
     assert (column(store, "note"), column(store, "p")) == (["x", ""], [[{"a": 1, "b": 2}], []])
 
 
+@pytest.mark.slow
 @embedded
 @pytest.mark.parametrize("change", ["alter", "declared", "recreate"])
 def test_renamed_field_keeps_its_column(store, change):
@@ -161,6 +167,8 @@ def test_renamed_field_keeps_its_column(store, change):
     assert [column(store, name) for name in ("id", "p", "paid")] == [[1, 2], [{"a": 1}, {"a": 2}], [False, True]]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("fields", "sent", "row"),
     [
@@ -193,6 +201,7 @@ def test_only_the_message_with_too_many_items_is_a_dead_letter(store, monkeypatc
     assert (progress(store), list(map(len, column(store)))) == (("running", 0, 3, 1), [10, 11, 12])
 
 
+@pytest.mark.slow
 @embedded
 @pytest.mark.parametrize(("values", "keys"), [("protobuf", "avro"), ("avro", "protobuf"), ("json", "json")])
 def test_schema_ids_in_headers(store, registry, values, keys):
@@ -219,6 +228,7 @@ def test_schema_ids_in_headers(store, registry, values, keys):
     assert column(store, "value", "table.dead") == [b"\1" * 20] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["id", "number"])
 def test_fixed_columns_follow_a_rename_in_the_subject(registry, name):
     """As in Spark, one decoder reads the versions and another one the records."""
@@ -230,6 +240,7 @@ def test_fixed_columns_follow_a_rename_in_the_subject(registry, name):
     assert decode(values, schema, decoder=task).rows == [{name: 7}] * 2
 
 
+@pytest.mark.slow
 def test_stream_needs_a_subject_and_then_follows_a_rename_in_any_type(registry):
     text = PROTO3 + "message Empty {} message Order { int32 %s = 1; }"
     values = [serialized(registry.url, Compiled(text % name)["Order"](**{name: 7})) for name in "abc"]
@@ -263,6 +274,7 @@ def test_message_in_another_package_is_reported(store):
     assert ("a.M" in warning, column(store, "a"), column(store, "b")) == (True, [1, None], [None, 2])
 
 
+@pytest.mark.slow
 @embedded
 @pytest.mark.parametrize(("message", "label", "value"), [("Order", "repeated", [2]), ("Sale", "", 2)])
 def test_rename_that_starts_a_column_is_reported(store, message, label, value):
@@ -296,6 +308,7 @@ def test_wrapped_bytes_in_a_string_column_are_text_in_rows_and_keys(registry):
     assert (row["a"], delete["a"]) == ("abc", "abc")
 
 
+@pytest.mark.slow
 @embedded
 def test_renamed_field_keeps_its_column_after_a_later_version_repeats_it(store, registry):
     versions = {"string a": {"a": "x"}, "string b": {"b": "y"}, "repeated string b": {"b": ["z"]}}

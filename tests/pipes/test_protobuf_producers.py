@@ -44,6 +44,7 @@ def by_position(registry, *tables):
     return values
 
 
+@pytest.mark.slow
 def test_options_of_confluent_need_no_import(registry):
     text = f"""{PROTO3} import "confluent/type/decimal.proto";
         message Sale {{
@@ -57,6 +58,8 @@ def test_options_of_confluent_need_no_import(registry):
     assert found.types["price"] == pa.decimal128(9, 2)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("asked", ["", "fax", "email", "fax email"])
 @pytest.mark.filterwarnings("ignore:Order:UserWarning")
 def test_field_with_the_number_of_a_dropped_one_has_its_own_column(registry, asked):
@@ -66,6 +69,7 @@ def test_field_with_the_number_of_a_dropped_one_has_its_own_column(registry, ask
     assert stream.read(values) == {name: expected[name] for name in asked.split() or expected}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("asked", "expected"), [("fax", ["fax", None]), ("email", ["email", "email"])])
 @pytest.mark.filterwarnings("ignore:Order:UserWarning")
 def test_field_that_moves_up_keeps_its_column(registry, asked, expected):
@@ -73,12 +77,14 @@ def test_field_that_moves_up_keeps_its_column(registry, asked, expected):
     assert DecodedStream(registry, {asked: pa.string()}).read(values) == {asked: expected}
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Order:UserWarning")
 def test_new_field_gets_no_values_of_the_one_that_moved_up(registry):
     values = by_position(registry, "id fax email", "id email phone")
     assert DecodedStream(registry, {"phone": pa.string()}).read(values) == {"phone": [None, "phone"]}
 
 
+@pytest.mark.slow
 def test_running_stream_learns_of_a_dropped_field(registry):
     values = by_position(registry, "id fax")
     stream = DecodedStream(registry, {"fax": pa.string()})
@@ -86,6 +92,7 @@ def test_running_stream_learns_of_a_dropped_field(registry):
     assert stream.read([*values, later]) == {"fax": ["fax", None]}
 
 
+@pytest.mark.slow
 def test_each_apparent_rename_is_reported_once(registry, caplog):
     values = by_position(registry, "fax", "email")
     with pytest.warns(UserWarning, match="email.*'fax'"):
@@ -97,6 +104,7 @@ def test_each_apparent_rename_is_reported_once(registry, caplog):
     assert "phone" in message
 
 
+@pytest.mark.slow
 def test_protobuf_field_outside_the_schema_is_ignored_or_rescued(registry):
     types = Compiled(f"""{PROTO3} import "google/type/date.proto";
         message User {{ int64 id = 1; google.type.Date born = 2; repeated Child children = 3; }}
@@ -121,6 +129,7 @@ def test_avro_field_outside_the_schema_is_ignored_or_rescued(registry):
     assert json.loads(rescued) == {"until": never, "plan.until": never}
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 @pytest.mark.parametrize("on_error", ["stop", "rescue"])
 def test_pipe_that_stops_at_a_declared_integer_can_be_rebuilt_with_a_wider_one(store, on_error):

@@ -152,6 +152,7 @@ def bare(compiled, values, message=None, **options):
     return decode(values, format="protobuf", proto=base64.b64encode(compiled.data).decode(), message=message, **options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("syntax", SYNTAXES)
 @pytest.mark.parametrize("count", [20, pytest.param(1000, marks=pytest.mark.exhaustive)])
 def test_generated_and_concatenated_messages(syntax, count):
@@ -250,6 +251,7 @@ def test_deep_recursion_is_rejected():
     assert (list(found.rejected), found.rows) == ([0], [{"next": None}])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rescue", [False, True])
 def test_conversion_by_row_equals_that_by_column(rescue, monkeypatch):
     compiled, rng = every_shape("proto3", PLAIN + KNOWN), random.Random(3)

@@ -18,6 +18,7 @@ def names(store):
     return [row["name"] for row in records(store, "people")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, {"key": "id"}, {"on_error": "stop"}])
 def test_a_pipe_skips_redacted_records(store, settings):
     source = store.create_topic("raw")
@@ -39,6 +40,7 @@ def test_redacting_the_record_that_stopped_a_pipe_clears_its_problem(store):
     assert names(store) == ["Ann"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("columns", [None, ["_key"]])
 def test_a_rebuild_of_a_redacted_table_needs_consent(store, columns):
     store.create_topic("raw").push_many(PEOPLE, keys=["ann", "bob"])
@@ -55,6 +57,7 @@ def test_a_rebuild_of_a_redacted_table_needs_consent(store, columns):
     assert names(store) == ["Ann"]
 
 
+@pytest.mark.slow
 def test_pushes_and_compaction_between_the_steps_lose_nothing(store):
     def interfere(*_):
         topic.push({"user": 117, "email": "later"})
@@ -70,6 +73,7 @@ def test_pushes_and_compaction_between_the_steps_lose_nothing(store):
     assert store.verify().ok
 
 
+@pytest.mark.slow
 def test_records_that_expire_during_the_search_are_skipped(store, monkeypatch):
     def expire(*_):
         topic.trim(200)

@@ -29,6 +29,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", CHANGES)
 def test_segments_that_are_closed_early_count_only_once_they_add_up(store, change):
     store.create_topic("t", schema={"n": int}, retention_segments=2, segment_rows=3, sync="none")
@@ -41,6 +42,7 @@ def test_segments_that_are_closed_early_count_only_once_they_add_up(store, chang
     assert starts == [0, 0, 0, 0, 0, 0, 3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("columns", [None, ["email", "_key"]])
 def test_reads_by_key_skip_erased_keys_but_not_later_keyless_records(store, columns):
     topic = store.create_topic("t", schema={"n": int, "email": str})
@@ -66,6 +68,7 @@ def test_an_older_value_that_becomes_current_is_reported_even_after_an_interrupt
     assert topic.table()["value"].to_pylist() == [b"new"]
 
 
+@pytest.mark.slow
 def test_an_unread_delete_is_reported(store):
     raw = store.create_topic("raw")
     raw.push_many([b'{"id": 1}', b'{"id": 2}'], keys=["1", "2"])
@@ -78,6 +81,7 @@ def test_an_unread_delete_is_reported(store):
     assert store.delete_rows("people", "id = 1") == 1
 
 
+@pytest.mark.slow
 def test_jobs_keep_their_delay_and_origin_without_their_other_headers(store):
     topic = store.create_topic("t", schema={"n": int, "email": str})
     with store.channel("t", "c", create=True, max_attempts=1) as channel:
@@ -93,6 +97,7 @@ def test_jobs_keep_their_delay_and_origin_without_their_other_headers(store):
         assert not channel.receive()
 
 
+@pytest.mark.slow
 def test_dead_letters_of_a_deleted_channel_are_erased_and_those_of_a_pipe_are_named(store):
     store.create_topic("raw").push(EMAIL)
     store.create_topic("failed")

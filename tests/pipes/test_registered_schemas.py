@@ -12,7 +12,7 @@ from tests.support.pipes import column, piped, progress, push
 from tests.support.protobuf import registered
 from tests.support.registry import record, serialized
 
-pytestmark = pytest.mark.embedded
+pytestmark = [pytest.mark.slow, pytest.mark.embedded]
 TEXT = {"type": "string"}
 NUMBER = {"type": "number"}
 DAY = "2026-01-05"
@@ -58,6 +58,7 @@ def test_new_columns_have_the_types_of_their_json_schema(store, registry, on_err
     assert column(store, "text") == [DAY, "beta"]
 
 
+@pytest.mark.core
 def test_pattern_property_does_not_get_the_type_of_additional_properties(store, registry):
     labels = {"patternProperties": {"^n_": {"type": "integer"}}, "additionalProperties": TEXT}
     row = {"labels": {"n_items": 1, "shop": "a"}}
@@ -65,6 +66,7 @@ def test_pattern_property_does_not_get_the_type_of_additional_properties(store, 
     assert column(store, "labels") == [row["labels"]]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("value", [1, DAY, {"day": DAY}, [1]])
 def test_first_value_of_a_property_with_several_types_is_not_rescued(store, registry, value):
     code = {"type": ["integer", "string", "object", "array"], "properties": {"day": TEXT}}
@@ -98,7 +100,6 @@ def test_json_pipe_continues_without_its_registry(store, registry, monkeypatch, 
     assert column(store, "release") == [DAY]
 
 
-@pytest.mark.slow
 def test_one_failed_request_does_not_cause_inferred_types(store, registry):
     prefix = json_prefix(registry, release=TEXT)
     answer = registry.answer
@@ -107,6 +108,7 @@ def test_one_failed_request_does_not_cause_inferred_types(store, registry):
     assert column(store, "release") == [DAY]
 
 
+@pytest.mark.core
 def test_json_key_needs_no_access_to_the_references_of_its_schema(store, registry):
     prefix = json_prefix(registry, id=NUMBER)
     answer = registry.answer
@@ -143,6 +145,7 @@ def avro_value(registry, row, aliases=(), record_name="Order", is_nested=False, 
     return serialized(registry.url, schema, [row], **options)[0]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("is_nested", [False, True])
 @pytest.mark.parametrize("names", ["abc", "cba"])
 def test_renamed_avro_field_keeps_its_column_across_restarts(store, registry, names, is_nested):
@@ -182,6 +185,7 @@ def test_alias_takes_no_column_from_another_field_or_record(registry):
         assert rows == [{"a": 1, "b": None}, {"a": 2, "b": None}, {"a": None} | row]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("is_nested", [False, True])
 @pytest.mark.parametrize("accept_loss", [False, True])
 @pytest.mark.parametrize("first_aliases", [[], ["a"]], ids=["two columns", "one column"])

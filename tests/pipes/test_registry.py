@@ -53,6 +53,7 @@ def test_retried_letter_has_the_subject_of_its_original_topic(store, registry):
     assert (column(store, "value"), registry.requests[-1]) == ([1], "/schemas/ids/1?subject=orders-value")
 
 
+@pytest.mark.slow
 def test_lagging_node_rejects_nothing(store, registry, monkeypatch):
     monkeypatch.setattr("jjq.decoding.registry._LAG_S", 60)
     source_of(store, *serialized(registry.url, "long", [1]))
@@ -61,6 +62,7 @@ def test_lagging_node_rejects_nothing(store, registry, monkeypatch):
     assert progress(store) == ("running", 0, 1, 0)
 
 
+@pytest.mark.slow
 def test_schema_of_a_subject_that_is_not_named_after_the_topic(store, registry):
     source_of(store, *serialized(registry.url, "long", [1], "other"))
     answer = registry.answer
@@ -85,6 +87,7 @@ def hide(registry, monkeypatch, *subjects):
     return lambda: setattr(registry, "answer", answer)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hidden", ["orders-value", "money"])
 def test_schema_hidden_by_missing_rights_delays_the_pipe(store, registry, monkeypatch, hidden):
     registry.register("money", {"schema": json.dumps(record("Money", cents="long"))})
@@ -109,6 +112,7 @@ def test_forbidden_subject_delays_the_pipe_without_asking_for_credentials(store,
     assert progress(store) == ("running", 0, 1, 0)
 
 
+@pytest.mark.slow
 def test_rights_granted_between_two_requests_reject_nothing(store, registry, monkeypatch):
     source_of(store, *serialized(registry.url, "long", [1]))
     grant = hide(registry, monkeypatch, "orders-value")
@@ -125,6 +129,7 @@ def test_rights_granted_between_two_requests_reject_nothing(store, registry, mon
     assert progress(store) == ("running", 0, 1, 0)
 
 
+@pytest.mark.slow
 def test_unknown_schema_is_rejected_once_the_topics_subject_is_visible(store, registry, monkeypatch):
     source_of(store, *serialized(registry.url, "long", [1], "other"), b"\0\0\0\0\x63\2")
     hide(registry, monkeypatch)
@@ -134,6 +139,7 @@ def test_unknown_schema_is_rejected_once_the_topics_subject_is_visible(store, re
     assert progress(store) == ("running", 0, 1, 1)
 
 
+@pytest.mark.slow
 def test_hidden_schema_fails_a_decoder_without_a_subject(registry, monkeypatch):
     values = serialized(registry.url, "long", [1])
     hide(registry, monkeypatch, "orders-value")
@@ -141,6 +147,7 @@ def test_hidden_schema_fails_a_decoder_without_a_subject(registry, monkeypatch):
         decode(values, format="avro", registry=registry.url)
 
 
+@pytest.mark.slow
 def test_busy_registry_is_asked_again(registry):
     values = serialized(registry.url, "long", [1])
     answer_first(registry, (429, {"error_code": 429}))

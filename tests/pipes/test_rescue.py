@@ -18,6 +18,7 @@ SCHEMA = {
 }
 
 
+@pytest.mark.slow
 def test_rebuild_with_rescue_loads_the_kinds_of_event_that_exceeded_max_columns(store):
     events = [{"type": f"k{kind}", f"k{kind}": {f"f{n}": n for n in range(40)}} for kind in range(20)]
     store.create_topic("hooks").push_many([json.dumps(event) for event in events])
@@ -101,11 +102,13 @@ def test_key_gets_a_column_beyond_the_limit():
     assert found.rows == [{"a": 1, "id": 4, "_rescued": '{"b":2,"ID":3}'}]
 
 
+@pytest.mark.slow
 def test_fields_beyond_the_limit_of_a_topic_are_rescued():
     [row] = decode([{f"c{n}": [[[n]]] for n in range(1100)}], rescue=True, max_columns=4000).rows
     assert len(json.loads(row.pop("_rescued")) | row) == 1100
 
 
+@pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize("in_target", [False, True])
 def test_declared_columns_and_other_values_become_dead_letters(store, through_broker, in_target):
     schema = {"o": pa.struct({"n": pa.int64()})}
@@ -134,6 +137,7 @@ def test_bad_key_or_sequence_stops_a_keyed_pipe(store, bad):
     assert (progress(store), store.pipe("table").stopped_partition) == (("stopped", 1, 1, 0), 0)
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_dead_letter_names_rescue_only_where_that_helps(store):
     source_of(store, {"id": 1}, {"id": 2}, {"id": "x"}, {"e": 1, "E": 2}, {"at": "x"}, b"junk")

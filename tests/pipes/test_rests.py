@@ -8,6 +8,7 @@ import jjq
 from jjq.engine.pipes import runner
 
 
+@pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize(("records", "rest_s"), [(10, 2.0), (5000, 0.5)])
 def test_a_slow_batch_is_followed_by_a_long_rest_only_if_it_was_small(tmp_path, monkeypatch, records, rest_s):
     clock = types.SimpleNamespace(now=0.0, monotonic=lambda: clock.now)

@@ -3,6 +3,8 @@
 import json
 from unittest import mock
 
+import pytest
+
 from jjq.decoding import json_format
 from jjq.engine.pipes import worker
 from jjq.engine.pipes.runner import PipeRunner
@@ -26,6 +28,7 @@ def started(store):
     return source, runner
 
 
+@pytest.mark.slow
 def test_single_records_give_the_same_rows_as_one_batch_without_repeating_its_setup(store):
     source, runner = started(store)
     with (

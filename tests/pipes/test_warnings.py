@@ -27,6 +27,7 @@ def warnings_of(store):
     return pipe.warnings
 
 
+@pytest.mark.slow
 def test_advice_after_a_second_snapshot_removes_only_the_deleted_rows(store, through_broker):
     table = table_of(store)
     mirror(store)
@@ -47,6 +48,7 @@ def test_advice_after_a_second_snapshot_removes_only_the_deleted_rows(store, thr
     assert store.rebuild_pipe("orders", accept_loss=True).warnings == (warning,)
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_repair_after_a_retry_of_both_snapshots_dead_letters_leaves_the_current_rows(store):
     table = table_of(store)
@@ -63,6 +65,8 @@ def test_repair_after_a_retry_of_both_snapshots_dead_letters_leaves_the_current_
     assert [row[0] for row in rows(store)] == [1, 3]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.embedded
 @pytest.mark.parametrize(
     ("options", "source", "markers"),
@@ -124,6 +128,7 @@ def test_cleared_warning_about_a_schema_stays_cleared(store):
     assert warnings_of(store) == ()
 
 
+@pytest.mark.slow
 @pytest.mark.embedded
 def test_rebuild_that_may_undo_a_redaction_warns(store):
     piped(store, {"id": 1, "name": "secret"})

@@ -35,6 +35,7 @@ def follow(recipe, old, new):
     return sorted(new.table()["name"].to_pylist())
 
 
+@pytest.mark.slow
 def test_copy_of_a_table_has_the_rows_that_are_older_than_its_history(store):
     old = store.create_topic("old", schema=COLUMNS, key="id")
     old.push_many([{"id": number, "name": name} for number, name in enumerate("abc")])
@@ -100,6 +101,7 @@ def test_deleting_the_catalog_backup_loses_no_record_and_maintenance_replaces_it
     assert values(store.topic("t")) == [b"a"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pattern", ["topics/*/0/*.arrow", "objects/*/*", "catalog.db"])
 def test_restoring_one_file_from_a_backup_keeps_later_records(store, tmp_path, pattern):
     topic = store.create_topic("t")

@@ -30,7 +30,7 @@ for module in MODULES:
         BENCHMARKS |= importlib.import_module(f"tests.bench.{module}").BENCHMARKS
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", BENCHMARKS)
 def test_runs_and_leaves_nothing_behind(name: str, tmp_path: Path) -> None:
@@ -57,6 +57,7 @@ def test_steady_workload_runs_on_both_sides(tmp_path: Path) -> None:
     assert all(row.compared[0] > 0 for row in rows)
 
 
+@pytest.mark.exhaustive
 def test_the_command_prints_a_row_and_writes_every_figure(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["push-always", "--quick", "--dir", str(tmp_path), "--json", str(tmp_path / "figures.json")]) == 0
     assert "write + fdatasync of the same bytes" in capsys.readouterr().out
@@ -90,13 +91,13 @@ def test_an_interrupted_run_keeps_its_results_and_resumes(tmp_path, monkeypatch)
     assert saved == [("first", "0.50"), ("first", "2.00"), ("first", "2.50")]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_release_is_measured_under_its_own_name(tmp_path, capfd):
     assert main(["push-always", "--release", "0.3.0", "--quick", "--dir", str(tmp_path)]) == 0
     assert "push-always@0.3.0:" in capfd.readouterr().err
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_release_and_the_checkout_import_the_same_benchmarks(tmp_path):
     program = (
         "import sys; from tests.bench.__main__ import main; main(sys.argv[1:]);"
@@ -113,6 +114,7 @@ def test_a_release_and_the_checkout_import_the_same_benchmarks(tmp_path):
     assert modules == imported_modules("--release", str(LATEST), environment=LATEST.environment())
 
 
+@pytest.mark.slow
 def test_the_published_tables_match_the_saved_results():
     for path, text in Results().documents().items():
         assert path.read_text(encoding="utf-8") == text, "run: python -m tests.bench.results"

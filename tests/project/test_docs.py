@@ -217,6 +217,7 @@ def test_every_relative_link_resolves(path: Path) -> None:
 # --- examples --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [
@@ -228,7 +229,6 @@ def test_every_relative_link_resolves(path: Path) -> None:
         *(f"docs/guides/{name}.md" for name in GUIDES),
     ],
 )
-@pytest.mark.sampled(fast=1)
 def test_examples_run_in_order(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     python = [block for block in python_blocks(ROOT / name) if not block.is_spark]
     assert python or blocks(ROOT / name, "sh")

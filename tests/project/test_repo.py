@@ -50,6 +50,7 @@ def test_no_python_file_is_too_long_to_read(files: list[Path]) -> None:
     assert not {name: count for name, count in lines.items() if count > MAX_PYTHON_LINES}
 
 
+@pytest.mark.slow
 def test_no_file_imports_a_test_file(files: list[Path]) -> None:
     """What tests share belongs in tests/support."""
     pattern = re.compile(

@@ -8,6 +8,7 @@ from tests.support import programs, services
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.exhaustive
 def test_proxy_counts_requests_and_simulates_an_outage(bucket, bucket_proxy):
     bucket.put("key", b"x" * 100_000)
     filesystem, prefix = pyarrow.fs.FileSystem.from_uri(bucket.through(bucket_proxy.port).url)

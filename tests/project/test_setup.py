@@ -131,6 +131,7 @@ def test_pip_failure_ends_setup_with_its_output(setup: Callable[..., subprocess.
     assert not (tmp_path / ".venv" / ".installed").exists()
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("failing", ["nothing", "ruff", "lint-imports", "mypy", "tests"])
 def test_the_test_command_fails_if_any_of_its_checks_fails(setup, tmp_path, failing):

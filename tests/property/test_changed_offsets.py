@@ -57,6 +57,7 @@ def test_blocks_agree_with_sets(seed, monkeypatch):
         ]
 
 
+@pytest.mark.slow
 def test_scattered_tenth_takes_less_than_a_bit_for_each_row():
     offsets = pa.array(sorted(random.Random(1).sample(range(1_000_000), 100_000)))
     batches = (OffsetChanges(0, offsets[n : n + 1000], pa.repeat(True, 1000)) for n in range(0, 100_000, 1000))

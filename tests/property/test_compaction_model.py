@@ -165,7 +165,7 @@ TestCompactionModel = CompactionMachine.TestCase
 TestCompactionModel.settings = settings(max_examples=by_tier(default=8, full=25), stateful_step_count=25, deadline=None)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_compaction_model_on_a_shared_store(shared_database):
     chosen = settings(TestCompactionModel.settings, max_examples=by_tier(default=3, full=25))
     run_state_machine_as_test(lambda: CompactionMachine(shared_database), settings=chosen)

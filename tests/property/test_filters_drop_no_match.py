@@ -169,6 +169,7 @@ def said(column: pa.Array) -> Bounds | None:
     return Bounds(None if low is None else low.as_py(), None if high is None else high.as_py(), nulls, len(column))
 
 
+@pytest.mark.slow
 @settings(max_examples=by_tier(default=120, full=500))
 @given(columns())
 def test_no_matching_batch_or_row_is_pruned(given_: tuple[pa.Array, Any]) -> None:
@@ -183,6 +184,7 @@ def test_no_matching_batch_or_row_is_pruned(given_: tuple[pa.Array, Any]) -> Non
     assert repr(kept(column, each)) == repr(wanted)
 
 
+@pytest.mark.slow
 @settings(max_examples=by_tier(default=120, full=500))
 @given(st.data(), st.sampled_from(sorted(VALUES)))
 def test_no_file_with_a_matching_row_is_pruned(data: st.DataObject, name: str) -> None:

@@ -151,7 +151,7 @@ def run(open_store, examples):
     run_state_machine_as_test(lambda: KeyedMachine(open_store), settings=options)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_directory_with_a_cold_store():
     def open_store(directory):
         store = jjq.open(directory / "store", maintenance=False)

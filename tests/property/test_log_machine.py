@@ -426,7 +426,7 @@ TestLog.settings = settings(
 )
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_log_on_a_shared_store(shared_database):
     chosen = settings(TestLog.settings, max_examples=by_tier(default=4, full=50))
     run_state_machine_as_test(lambda: Log(shared_database), settings=chosen)

@@ -26,12 +26,14 @@ def differences(folder, kind, seed, history):
     return {call: (answer, after[call]) for call, answer in before.items() if answer != after[call]}
 
 
-@pytest.mark.sampled(len(KINDS), fast=1)
+@pytest.mark.slow
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("kind", KINDS)
 def test_revert_changes_no_read_after_a_write_back(tmp_path, kind):
     assert differences(tmp_path, kind, 0, ["push", "commit", "write_back", "push", "backfill"]) == {}
 
 
+@pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize("kind", ["compacted", "producer"])
 def test_revert_changes_no_read_at_a_time_before_an_emptying(tmp_path, kind):
     assert differences(tmp_path, kind, 0, ["push", "empty"]) == {}

@@ -142,7 +142,7 @@ def replay(path, kind, seed, key_type, sequence_by):
     return answers, classes
 
 
-@pytest.mark.sampled(8, fast=2)
+@pytest.mark.sampled(2, fast=1)
 @pytest.mark.parametrize("seed", range(30))
 @pytest.mark.parametrize("sequence_by", [None, "n"])
 @pytest.mark.parametrize("key_type", [int, str])

@@ -189,11 +189,12 @@ def run(location, examples):
     run_state_machine_as_test(lambda: TableMachine(location), settings=options)
 
 
+@pytest.mark.slow
 def test_directory_with_a_cold_store():
     run(None, by_tier(default=5, full=60))
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_spilled_tails_give_the_same_tables():
     with spilling():
         run(None, by_tier(default=5, full=60))
@@ -204,6 +205,7 @@ def test_shared_store(shared):
     run(shared.url, 8)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("backend", "history"),
     [("directory", None), ("directory", "1 ms"), pytest.param("shared", None, marks=pytest.mark.exhaustive)],

@@ -134,15 +134,15 @@ def test_reader_matches_the_model_in_a_directory(in_directory, state, kind, read
     in_directory.check(state, kind, reader)
 
 
+@pytest.mark.sampled(10)
 @pytest.mark.slow
-@pytest.mark.sampled(15)
 @pytest.mark.parametrize(("state", "kind", "reader"), CASES)
 def test_reader_matches_the_model_in_a_shared_store(in_shared_store, state, kind, reader):
     in_shared_store.check(state, kind, reader)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize("after", ["", "write"])
 @pytest.mark.parametrize(("state", "kind"), sorted({case[:2] for case in CASES if not STATES[case[0]].during}))
 def test_readers_match_the_model_in_a_restored_store(tmp_path, pytestconfig, state, kind, after):

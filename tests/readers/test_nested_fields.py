@@ -74,6 +74,8 @@ def matching(where):
     return ROWS.filter([bool(FILTERS[where](n)) for n in range(len(ROWS))])
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("way", ["embedded", pytest.param("remote", marks=pytest.mark.slow)])
 def test_library_filters_by_nested_fields(stores, way):
     topic = stores[way].topic("t")
@@ -82,6 +84,8 @@ def test_library_filters_by_nested_fields(stores, way):
         assert found.to_pylist() == matching(where).select(columns).to_pylist(), where
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("way", ["embedded", pytest.param("remote", marks=pytest.mark.slow), "feed"])
 def test_spark_reads_some_fields_of_a_struct(stores, way):
     store = stores["embedded"]

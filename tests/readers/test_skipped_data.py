@@ -100,6 +100,8 @@ def topic(request, tmp_path_factory):
         yield store.topic("t")
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 def test_a_filter_gives_the_matching_rows_of_a_plain_read(topic):
     rows = topic.read(metadata=METADATA).read_all().to_pylist()
     assert sorted(row["id"] for row in rows) == list(range(len(TIMES)))
@@ -119,6 +121,7 @@ def test_probing_keeps_only_the_batch_with_a_rare_match(topic, monkeypatch):
     assert kept == [(52, 56)]
 
 
+@pytest.mark.slow
 def test_a_brokers_client_that_reads_files_directly_gives_the_same_rows(store, broker, monkeypatch):  # noqa: F811
     fill(store)
     monkeypatch.setattr(probe, "layout", mock.Mock(SMALL_FILE_BYTES=0))

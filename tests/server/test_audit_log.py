@@ -37,6 +37,7 @@ def test_actions_are_logged_by_name(tmp_path: Path, caplog: pytest.LogCaptureFix
     assert logged == [f"{kind}.{verb}" for kind, verb in actions]
 
 
+@pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize("protocol", ["flight", "http"])
 def test_group_changes_are_logged_with_the_group(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, protocol: str

@@ -39,6 +39,7 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
             yield World(broker, tokens, store)
 
 
+@pytest.mark.slow
 def test_every_kind_of_token_is_covered(world: World) -> None:
     assert set(world.tokens) == set(KINDS)
 
@@ -186,7 +187,8 @@ def test_flight_table_covers_every_operation() -> None:
         assert PERMISSION_FOR[name.partition(",")[0]] == action
 
 
-@pytest.mark.sampled(20, fast=5)
+@pytest.mark.slow
+@pytest.mark.sampled(20)
 @pytest.mark.parametrize("operation", BY_FLIGHT)
 def test_flight_enforces_token_permissions(world: World, remotes: dict[str, Any], operation: str) -> None:
     action, scope, run = BY_FLIGHT[operation]
@@ -220,6 +222,7 @@ def test_flight_lists_show_only_permitted_items(
         assert seen == ({"t", "other"} if all_ else {"t"})
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("kind", STRANGERS)
 @pytest.mark.slow
 def test_flight_refuses_every_unauthenticated_call(world: World, kind: str) -> None:
@@ -335,7 +338,8 @@ def test_http_asks_unauthenticated_clients_for_a_token(world: World, name: str) 
     )
 
 
-@pytest.mark.sampled(30, fast=5)
+@pytest.mark.slow
+@pytest.mark.sampled(30)
 @pytest.mark.parametrize("name", OPERATIONS)
 def test_http_enforces_token_permissions(world: World, name: str) -> None:
     operation = OPERATIONS[name]
@@ -410,6 +414,7 @@ def test_channel_writes_nothing_that_its_creator_may_not_write(world: World) -> 
         assert store.channel("t", "c", dead_letter="other").dead_letter == "other"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "seen"), [("read", ["t"]), ("read all", ["elsewhere", "t"])])
 def test_topic_stats_name_no_hidden_topic(world: World, kind: str, seen: list[str]) -> None:
     world.prepare()
@@ -455,6 +460,7 @@ def test_a_subscription_that_is_refused_holds_nothing(world: World) -> None:
         assert world.store.pubsub_channels() == []
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("path", ["records", "partitions/0/records/0/object"])
 @pytest.mark.slow
 def test_http_stream_ends_when_its_token_is_revoked(world: World, path: str) -> None:
@@ -476,6 +482,7 @@ def test_http_stream_ends_when_its_token_is_revoked(world: World, path: str) -> 
             answer.read()
 
 
+@pytest.mark.slow
 def test_a_wait_over_http_ends_when_its_token_is_revoked(world: World) -> None:
     """The wait consumes nothing, so the record remains for the next consumer."""
     world.prepare()

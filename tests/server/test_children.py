@@ -108,7 +108,7 @@ def test_killed_child_is_restarted_and_none_outlives_a_killed_broker(serve):
         wait_until(lambda: not is_running(second))
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_pipes_and_maintenance_each_get_a_process_that_stops_with_the_broker(serve):
     with serve("--child-processes", "3") as broker, jjq.open(broker.store, maintenance=False) as store:
         pipes = [Piped(store, name) for name in ("a", "b")]

@@ -35,6 +35,7 @@ def next_delivery(broker):
     return delivery.record.value, delivery.attempts
 
 
+@pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize("protocol", ["http", "nsq"])
 def test_a_closed_connection_leaves_the_queue(broker, protocol):
     port, request = broker.port, b"  V2SUB t c\nRDY 1\n"

@@ -47,6 +47,7 @@ def test_token_sees_and_records_only_the_jobs_of_its_topics(tmp_path, monkeypatc
         assert [reader["name"] for reader in json.loads(capsys.readouterr().out)] == ["/permitted", "visible"]
 
 
+@pytest.mark.slow
 def test_token_learns_no_dead_letter_topic_and_moves_no_job_without_a_permission(tmp_path):
     path = tmp_path / "store"
     with jjq.open(path, maintenance=False) as store:
@@ -85,6 +86,7 @@ def samples(server, metric, label):
     return {sample.labels[label]: sample.value for sample in found}
 
 
+@pytest.mark.slow
 def test_metrics_have_the_jobs_that_are_not_retired_and_the_use_of_the_disk(tmp_path):
     name = 'a "name"\\\n'
     with http_serving(tmp_path / "store") as server:

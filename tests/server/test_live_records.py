@@ -87,6 +87,7 @@ def take(receivers, found, count):
             records += until(receive)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("schema", SCHEMAS)
 def test_live_and_replayed_records_are_equal_on_every_protocol(tmp_path, schema, monkeypatch):
     monkeypatch.setattr("jjq.server.kafka.epochs.MAX_NEW_TOPIC_DELAY_S", 0)

@@ -79,6 +79,8 @@ def take(subscriber, count):
 SLOW_CASES = [("directory", 1), ("directory", 2), ("directory", 3), ("shared", 4)]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("clients", "seed"),
     [("directory", 0), *(pytest.param(*case, marks=pytest.mark.slow) for case in SLOW_CASES)],
@@ -128,6 +130,7 @@ def as_text(records):
     return repr(records).replace(repr(pa.scalar(MOMENT).as_py().tzinfo), repr(MOMENT.tzinfo))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("sync", ["none", "always"])
 def test_small_typed_writes_need_no_arrow_and_no_catalog(clients, monkeypatch, sync):
     row, calls = {"n": 1, "x": 0.5, "text": "é", "at": MOMENT}, []

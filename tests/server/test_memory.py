@@ -149,6 +149,8 @@ def http_push(value, topic=b"t"):
     return head % (topic, len(value)) + value
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("name", "request_of"),
     [

@@ -37,6 +37,7 @@ def served(tmp_path):
         )
 
 
+@pytest.mark.slow
 def test_a_replaced_topic_needs_the_rights_of_its_former_name(served):
     store, old = served.store, served.store.create_topic("hr.people")
     old.push(b"salary")
@@ -58,6 +59,7 @@ def test_a_replaced_topic_needs_the_rights_of_its_former_name(served):
     assert [served.public.revert_topic("public.people").describe()["records"] for _ in range(2)] == [0, 1]
 
 
+@pytest.mark.slow
 def test_feed_across_a_correction_needs_the_rights_of_the_former_name(served):
     store = served.store
     store.create_topic("hr.t", schema={"pay": int}).push_many([{"pay": 99}, {"pay": 1}])
@@ -71,6 +73,7 @@ def test_feed_across_a_correction_needs_the_rights_of_the_former_name(served):
     assert served.reader.topic("public.t").change_feed(point).read_all()["pay"].to_pylist() == [1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["cursor", "version"])
 def test_http_feed_needs_the_rights_of_a_replaced_topics_former_name(served, form):
     def read_feed(**query):
@@ -101,6 +104,7 @@ def test_a_read_by_id_needs_the_rights_of_the_current_name(served, monkeypatch):
         list(topic.records(topic.plan(0, 1, 2)))
 
 
+@pytest.mark.slow
 def test_the_audit_line_of_a_rename_has_both_names(served, caplog):
     served.store.create_topic("public.a")
     with caplog.at_level("INFO", "jjq.audit"):
@@ -140,6 +144,7 @@ def test_a_pipe_gives_no_right_to_the_dead_letters_of_a_deleted_channel(served, 
         served.public.topic(letters).read().read_all()
 
 
+@pytest.mark.slow
 def test_versions_from_under_a_former_name_hide_their_writers_and_rows(served):
     def load(name, writer):
         served.store.topic(name).push_table(pa.table({"id": [1, 2]}), writer_id=writer, batch_id=1)
@@ -185,6 +190,7 @@ def test_arrow_read_of_an_earlier_table_needs_the_rights_to_its_former_name(serv
     assert [read(end) for end in (private, public, "latest")] == [403, [{"id": 2}], [{"id": 3}]]
 
 
+@pytest.mark.slow
 def test_only_a_token_that_may_write_records_a_version(served, caplog):
     served.store.create_topic("public.t").push_many([b"a", b"b"])
     reader = {"Authorization": f"Bearer {served.reader_token}"}
@@ -197,6 +203,7 @@ def test_only_a_token_that_may_write_records_a_version(served, caplog):
     assert (len(listed["versions"]), listed["newer_records"]) == (2, 0)
 
 
+@pytest.mark.slow
 def test_reader_of_a_feed_s_commits_closes_the_version_of_the_pushes(served):
     topic = served.store.create_topic("public.t")
     for expected in ([1], [1, 2]):

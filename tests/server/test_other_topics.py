@@ -45,6 +45,7 @@ def http(broker, method, path, body=None):
         return response.status, response.read().decode()
 
 
+@pytest.mark.slow
 def test_dead_letters_alter_only_a_topic_that_was_created_for_them(local, remote):
     local.create_topic("ledger", schema=NARROW)
     local.create_topic("jobs-wide", schema=WIDE)
@@ -124,6 +125,7 @@ def test_an_http_commit_cannot_undo_a_seek(broker, local):
     assert operator.positions() == {0: 2}
 
 
+@pytest.mark.slow
 def test_a_correction_needs_the_rights_of_its_reads_and_writes(local, remote):
     for name, key in [("jobs-keyed", "n"), ("ledger-keyed", "n"), ("jobs-plain", None), ("ledger-plain", None)]:
         topic = local.create_topic(name, schema=NARROW, key=key)

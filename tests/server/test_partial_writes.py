@@ -115,6 +115,7 @@ def lose_reply(monkeypatch, refusals):
     monkeypatch.setattr(FlightState, "upload_slot", refuse)
 
 
+@pytest.mark.slow
 def test_producer_resends_after_a_lost_reply_and_a_refusal(topic, flight_port, monkeypatch):
     lose_reply(monkeypatch, [jjq.TooManyRequests("busy", retry_after=0.01)])
     with jjq.connect(f"jjq://127.0.0.1:{flight_port}") as store, store.producer() as producer:
@@ -122,6 +123,7 @@ def test_producer_resends_after_a_lost_reply_and_a_refusal(topic, flight_port, m
     assert stored(topic) == [b"1"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "push", [lambda t: t.push(b"1"), lambda t: t.push_file(b"content", b"1")], ids=["value", "file"]
 )
@@ -132,6 +134,7 @@ def test_lasting_refusal_after_a_lost_reply_is_not_retryable(topic, flight_port,
     assert (caught.value.retryable, caught.value.outcome, stored(topic)) == (False, "unknown", [b"1"])
 
 
+@pytest.mark.slow
 def test_failure_whose_reply_was_lost_stays_retryable(topic, flight_port, monkeypatch):
     lose_reply(monkeypatch, [])
     fail_partition(monkeypatch, 0)

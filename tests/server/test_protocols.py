@@ -66,6 +66,7 @@ def test_ports_of_a_new_protocol_are_checked(tmp_path, ports):
         Settings(store=tmp_path, **ports)
 
 
+@pytest.mark.slow
 def test_only_the_declared_interface_uses_the_engine():
     root = Path(run.__file__).parent
     users = {

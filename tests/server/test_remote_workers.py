@@ -35,6 +35,8 @@ def attempts(deliveries):
     return [(each.record.value, each.attempts) for each in deliveries]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("end", ["closed", "died"])
 @pytest.mark.parametrize("ordered", [True, False])
 def test_ordered_records_are_withheld_while_a_worker_without_its_broker_may_start_them(served, remote, ordered, end):
@@ -56,6 +58,7 @@ def test_ordered_records_are_withheld_while_a_worker_without_its_broker_may_star
     assert seen == ([[], [(b"placed", 2)]] if ordered else [[(b"placed", 2)], [(b"shipped", 1)]])
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("timeout", [0, None])
 def test_records_that_a_blocked_loop_cannot_start_go_to_another_consumer(served, remote, timeout):
     channel = remote.channel("t", "c", create=True, ack_timeout=3, ordered=True)
@@ -71,6 +74,7 @@ def test_records_that_a_blocked_loop_cannot_start_go_to_another_consumer(served,
     assert attempts(asyncio.run(main())) == [(b"placed", 1), (b"shipped", 1)]
 
 
+@pytest.mark.slow
 def test_loop_that_is_blocked_in_every_iteration_still_gets_records(remote):
     channel, deadline = remote.channel("t", "c", create=True, ack_timeout=0.5), time.monotonic() + 30
 

@@ -75,7 +75,7 @@ def test_open_file_limit_is_raised_to_the_maximum(store: Path) -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_running_out_of_descriptors_is_logged(store: Path) -> None:
     with serving(store, "--no-http", "--kafka-port=0", fresh=True) as broker:
         address = "127.0.0.1", int(broker.ready["kafka"].rpartition(":")[2])
@@ -121,6 +121,7 @@ def test_a_port_that_is_taken_is_named(store: Path) -> None:
             assert len(said.splitlines()) == 1
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("protocol", ["flight", "http"])
 def test_an_address_of_another_machine_is_named(store: Path, protocol: str) -> None:
     other = "http" if protocol == "flight" else "flight"
@@ -144,6 +145,7 @@ def test_remote_access_needs_tls_and_tokens_unless_overridden(store: Path, certi
         assert "without TLS or without tokens" in json.dumps(broker.log())
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("cert", "key", "said"),
     [
@@ -152,7 +154,6 @@ def test_remote_access_needs_tls_and_tokens_unless_overridden(store: Path, certi
         ("server", "directory", "cannot be read"), ("server", "locked", "openssl pkey -in"),
     ],
 )  # fmt: skip
-@pytest.mark.sampled(3)
 def test_invalid_certificates_are_refused_before_a_port_opens(
     store: Path, certificates: Certificates, cert: str, key: str, said: str
 ) -> None:
@@ -219,6 +220,7 @@ def test_systemd_is_told_when_it_is_ready_and_when_it_stops(store: Path, tmp_pat
 # --- end -------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("by", [signal.SIGTERM, signal.SIGINT])
 def test_signal_stops_the_broker_with_nothing_left_behind(store: Path, by: signal.Signals) -> None:
     with serving(store, fresh=True) as broker:
@@ -301,6 +303,7 @@ def test_acknowledged_records_are_stored_once_after_a_kill_and_a_restart(store: 
         assert opened.verify().ok
 
 
+@pytest.mark.exhaustive
 def test_two_brokers_on_one_store_each_serve_all_its_data(store: Path) -> None:
     with serving(store) as first, serving(store) as second:
         with jjq.connect(first.flight) as one, jjq.connect(second.flight) as two:
@@ -386,6 +389,7 @@ sys.exit(main())
 """
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("protocol", ["http", "flight"])
 def test_broker_exits_with_an_error_when_a_protocol_server_dies(store: Path, protocol: str) -> None:
     broker = subprocess.Popen(

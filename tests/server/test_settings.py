@@ -265,6 +265,7 @@ def test_unit_allows_writing_to_the_sample_audit_log_path() -> None:
     assert Path(place).parent == Path("/var/log") / directory
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="there is no systemd here")
 def test_systemd_finds_nothing_wrong_with_the_unit(tmp_path: Path) -> None:
     text = (ROOT / "conf" / "jjq.service").read_text(encoding="utf-8")

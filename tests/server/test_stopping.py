@@ -51,7 +51,7 @@ def test_stream_of_a_generic_client_ends_at_its_next_batch(start, tmp_path):  # 
         assert topic.offsets()[0].end == 1
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_frozen_consumer_does_not_hold_the_broker_until_it_is_killed(tmp_path):
     assert ServerSettings(store=tmp_path).stop_grace_s <= 3
     with serving(tmp_path / "store") as broker, proxy(broker.port) as relay, jjq.connect(relay.url, retry_s=0) as store:

@@ -33,6 +33,7 @@ def outputs(report):
     return report.compacted_into + report.snapshots
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("prepare", [needs_sealing, needs_merge, needs_snapshot])
 def test_second_process_does_the_unclaimed_work_and_keeps_unfinished_output(shared, prepare):
     one, two = shared.open(), shared.open()
@@ -47,6 +48,7 @@ def test_second_process_does_the_unclaimed_work_and_keeps_unfinished_output(shar
     assert (topic.read().read_all(), two.verify().problems) == (rows, [])
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("prepare", [needs_merge, needs_snapshot])
 def test_planned_work_that_another_process_finished_is_not_repeated(shared, prepare, monkeypatch):
     monkeypatch.setattr(compactor, "_CLAIM_BYTES", 1)
@@ -59,6 +61,7 @@ def test_planned_work_that_another_process_finished_is_not_repeated(shared, prep
     assert (outputs(first.result()), len(shared.sql("SELECT key FROM uploads"))) == (1, before + 2)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("prepare", "name"), [(needs_merge, "slow"), (needs_snapshot, "other")])
 def test_one_process_moves_records_during_its_own_slow_work(shared, prepare, name, monkeypatch):
     monkeypatch.setattr(scheduler, "INTERVAL_S", 0.2)
@@ -94,6 +97,7 @@ def test_broker_without_maintenance_only_moves_a_full_backlog(shared):
         assert (max(waiting), len(values(topic))) == (3, 6)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("is_maintained", [False, True])
 def test_writer_builds_snapshots_only_if_no_process_maintains_the_store(shared, is_maintained):
     store = shared.open(max_backlog_bytes="1MiB")
@@ -207,6 +211,7 @@ sys.exit(jjq.cli.main(["maintain", "--follow", "--store", sys.argv[1]]))
 """
 
 
+@pytest.mark.exhaustive
 def test_services_keep_tables_intact_beside_a_producer_and_after_a_kill(shared):
     store, rng, expected = shared.open(), random.Random(1), {}
     settings = {"schema": {"id": int, "step": int}, "key": "id", "partitions": 2, "segment_rows": 10}

@@ -32,6 +32,7 @@ def set_clock(monkeypatch):
     return lambda skew_s: monkeypatch.setattr(time, "time_ns", lambda: real() + skew_s * 10**9)
 
 
+@pytest.mark.sampled(1)
 @both_ways
 @pytest.mark.parametrize("set_while_open", [False, True])
 def test_retention_and_the_deletion_grace(local, set_clock, skew_s, set_while_open):
@@ -55,6 +56,7 @@ def test_retention_and_the_deletion_grace(local, set_clock, skew_s, set_while_op
     assert store.maintain().removed == 1
 
 
+@pytest.mark.sampled(1)
 @both_ways
 def test_relative_times(local, set_clock, skew_s):
     topic = local.open().create_topic("t", timestamps="producer")

@@ -66,6 +66,7 @@ def test_a_clone_at_another_address_deletes_nothing_until_it_adopts(cloned):
     assert (removed(original), removed(clone)) == (0, 3)
 
 
+@pytest.mark.exhaustive
 def test_two_copies_at_one_address_notice_each_other(cloned, server):
     stores, address, copy = cloned
     shared = stores["same_address"]

@@ -29,6 +29,7 @@ def once(action):
     return lambda *_: pending and pending.pop()()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("remove", [jjq.Store.empty_topic, jjq.Store.delete_topic])
 def test_compaction_reports_no_error_for_removed_records(store, remove):
     report = store.maintain(once(lambda: [remove(store, name) for name in "ab"]))

@@ -11,6 +11,7 @@ def rows(first):
     return pa.table({"id": range(first, first + 1000), "n": [1] * 1000})
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("partitions", WIDTHS)
 @pytest.mark.parametrize(
     ("other_writes", "sequence_by", "inline_bytes", "round_trips"),

@@ -155,6 +155,7 @@ def cut(monkeypatch):
     assert planned == []
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("applied", [True, False])
 def test_a_lost_reply_neither_repeats_nor_skips_a_record(shared, cut, applied):
     store = shared.open()
@@ -273,6 +274,7 @@ def test_a_server_that_withholds_its_identity_still_works(database, bucket):
         assert "pg_control_system" in store.stats()["cold"]["warning"]
 
 
+@pytest.mark.exhaustive
 def test_closing_a_channel_does_not_wait_out_an_outage(shared, monkeypatch):
     monkeypatch.setattr("jjq.engine.channels.channel._CLOSE_S", 0.2)
     with proxy(shared.database.port) as link, ThreadPoolExecutor(1) as pool:

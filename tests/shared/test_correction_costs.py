@@ -9,6 +9,7 @@ import jjq
 from tests.support.costs import WIDTHS, counting
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("key", ["id", None])
 def test_a_delete_and_its_undoing_cost_the_same_at_any_width(shared, key):
@@ -27,7 +28,7 @@ def test_a_delete_and_its_undoing_cost_the_same_at_any_width(shared, key):
     assert all(wide <= narrow + 10 for narrow, wide in zip(*found, strict=True)), found
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_loading_a_new_day_leaves_the_files_and_costs_the_same_at_any_width(shared):
     store, found = shared.open(), []
     for partitions in WIDTHS:
@@ -44,6 +45,7 @@ def test_loading_a_new_day_leaves_the_files_and_costs_the_same_at_any_width(shar
     assert found[1] <= found[0] + 10, found
 
 
+@pytest.mark.exhaustive
 def test_frequent_swaps_and_their_versions_cost_the_same_at_any_count(shared):
     store, found = shared.open(), []
     for _ in range(16):

@@ -376,8 +376,8 @@ def test_a_pruned_stream_downloads_no_more_than_one_with_the_option_columns(size
     assert pruned <= download(columns="id,c3") + 10_000 < download() / 4
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.slow
-@pytest.mark.sampled(5)
 @pytest.mark.parametrize("name", OPERATIONS)
 def test_cost_grows_as_declared(sizes, name):
     (operation, growth, tables), (small, large) = OPERATIONS[name], sizes

@@ -6,6 +6,7 @@ import jjq
 from jjq.postgres import heartbeats
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("lock_restored", [False, True])
 def test_a_stalled_consumer_cannot_undo_a_seek(shared, monkeypatch, lock_restored):
     monkeypatch.setattr(heartbeats, "LIFETIME_S", 3600.0)

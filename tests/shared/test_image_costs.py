@@ -94,6 +94,7 @@ def test_scattered_changes_download_a_compressed_batch_only_once(location, count
     assert 0 < cost["bytes"] < 1.1 * row_count * ROW_BYTES
 
 
+@pytest.mark.sampled(1)
 def test_round_trips_do_not_grow_with_the_changed_segments_or_partitions(location, counted):
     def costs_of(name, partitions):
         with jjq.open(location, maintenance=False) as store:

@@ -34,6 +34,7 @@ def is_interrupted(act, point, files=FILES):
     return False
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", ["statement", "snapshot", "write"])
 def test_only_connection_is_available_after_an_interrupt(shared, kind):
     store = shared.open(pool_size=1)

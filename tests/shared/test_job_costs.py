@@ -1,5 +1,7 @@
 """Listing the jobs costs the same at any width."""
 
+import pytest
+
 from tests.support.costs import counting
 from tests.support.job_commits import commit_query, offsets_in, record_export
 
@@ -18,6 +20,7 @@ def test_jobs_are_listed_in_a_fixed_number_of_round_trips(shared):
     assert cost.store_wide_locks == 0
 
 
+@pytest.mark.exhaustive
 def test_waiting_times_cost_the_same_for_more_readers(shared):
     store = shared.open()
 
@@ -40,6 +43,7 @@ def test_waiting_times_cost_the_same_for_more_readers(shared):
     assert many.round_trips <= few.round_trips + 1  # sometimes, one is for the store's clock
 
 
+@pytest.mark.exhaustive
 def test_delays_and_dead_letters_cost_the_same_for_more_channels(shared, monkeypatch):
     monkeypatch.setattr("jjq.engine.jobs.channel_waiting._SHORT_WAIT_S", 0)
     store = shared.open()

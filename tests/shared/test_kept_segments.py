@@ -60,6 +60,7 @@ def test_packs_are_shared_if_the_segments_need_several_requests(shared, monkeypa
     assert contents(store).drop_columns("_offset").to_pylist() == [row for row in rows if row["day"] != 2]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("is_rolled_back", [False, True])
 def test_a_file_that_is_committed_just_before_the_swap_is_carried_and_leaves_no_unknown_object(
     shared, monkeypatch, is_rolled_back

@@ -27,6 +27,7 @@ def in_spark(store):
     return readers.rows(reader, reader.partitions())
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("read", "extra"), [(in_python, 0), (in_spark, 4)])  # Spark packs 100 partitions in two groups
 @pytest.mark.parametrize("declared", [True, False], ids=["declared", "undeclared"])
 def test_a_small_table_costs_the_same_at_any_width(store, read, extra, declared):
@@ -45,6 +46,7 @@ def test_a_small_table_costs_the_same_at_any_width(store, read, extra, declared)
     assert found[1] <= found[0] + extra
 
 
+@pytest.mark.exhaustive
 @mock.patch.object(demand, "MIN_KEYS", math.inf)  # test_lookup_costs.py counts the lookups from a copy
 def test_snapshots_and_lookups_cost_the_same_at_any_width(store):
     found = []

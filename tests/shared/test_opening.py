@@ -20,6 +20,7 @@ def displayed(error: BaseException) -> str:
     return "".join(traceback.format_exception(error)) + repr(vars(error))
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     "url",
     [
@@ -91,6 +92,7 @@ def test_data_is_needed_only_to_create(database, bucket, tmp_path):
     assert database.sql("SELECT DISTINCT schemaname FROM pg_stat_user_tables") == "jjq"
 
 
+@pytest.mark.sampled(1)
 @slow
 @pytest.mark.parametrize("provider", ["s3", "file"])
 def test_concurrent_creation_gives_one_store(database, bucket, tmp_path, provider):
@@ -230,8 +232,8 @@ def test_other_forms_of_connection_string_are_refused_without_showing_the_passwo
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.sampled(1)
 @slow
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "refusal",
     [

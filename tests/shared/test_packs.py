@@ -95,6 +95,7 @@ def test_requests_do_not_depend_on_the_number_of_partitions(relayed, partitions)
     assert sorted(values(topic)) == sorted(KEYS * 8)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("through_broker", [False, True])
 def test_spark_tasks_fetch_only_their_parts(relayed, tmp_path, through_broker):
     store, relay = relayed
@@ -234,6 +235,7 @@ def test_history_erases_a_value_from_its_pack(store, objects):
     assert_intact(store)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("spool_bytes", [0, 30_000])
 def test_compaction_reads_in_ranges_what_it_cannot_download(store, monkeypatch, spool_bytes):
     monkeypatch.setattr(pack_downloads, "SPOOL_BYTES", spool_bytes)
@@ -244,6 +246,7 @@ def test_compaction_reads_in_ranges_what_it_cannot_download(store, monkeypatch, 
     assert values(topic) == before
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("damage", "lost"), [("flip", [3]), ("truncate", [3]), ("remove", [0, 1, 2, 3])])
 def test_verify_and_repair_confine_damage_to_its_parts(local, store, objects, damage, lost):
     topic = store.create_topic("t", partitions=4)

@@ -72,6 +72,7 @@ def test_call_outwaits_a_long_transaction_that_gets_replies(shared):
         assert created.result().name == "t"
 
 
+@pytest.mark.exhaustive
 def test_256_callers_outwait_a_queue_that_moves(shared):
     store = shared.open(**IMPATIENT)
     topic, barrier = store.create_topic("t"), threading.Barrier(256)

@@ -52,6 +52,7 @@ def at_most(round_trips):
     assert costs.round_trips <= round_trips
 
 
+@pytest.mark.sampled(1)
 def test_poll_and_commit(store, topic):
     with store.create_subscriber("t") as subscriber:
         subscriber.poll()
@@ -66,6 +67,7 @@ def test_poll_and_commit(store, topic):
         assert subscriber.positions() == {each.partition: each.end for each in topic.offsets()}
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("busy", ["one", "all"])
 def test_iterating_buffered_records_is_free(store, topic, busy):
     values = fill(topic) if busy == "all" else [b"%03d" % n for n in range(RECORDS)]
@@ -78,6 +80,7 @@ def test_iterating_buffered_records_is_free(store, topic, busy):
             assert values_of([first, *itertools.islice(records, RECORDS - 1)]) == values
 
 
+@pytest.mark.sampled(1)
 def test_a_backlog_does_not_starve_an_idle_partition(store, topic, monkeypatch):
     recheck_after(monkeypatch, 1e-9)
     topic.push_many([b"old"] * RECORDS, partition=0)
@@ -88,6 +91,7 @@ def test_a_backlog_does_not_starve_an_idle_partition(store, topic, monkeypatch):
         assert b"new" in [next(records).value, next(records).value]
 
 
+@pytest.mark.sampled(1)
 def test_a_poll_includes_what_was_pushed_behind_its_read_ahead(store, topic):
     values = fill(topic)
     with store.create_subscriber("t") as subscriber:
@@ -98,6 +102,7 @@ def test_a_poll_includes_what_was_pushed_behind_its_read_ahead(store, topic):
         assert values_of(records) == sorted(values)
 
 
+@pytest.mark.sampled(1)
 def test_create_pop_seek_and_lag(store, topic):
     fill(topic)
     between = datetime.fromtimestamp(store.context.now_us() / 1e6, UTC)
@@ -118,6 +123,7 @@ def test_create_pop_seek_and_lag(store, topic):
     assert all(each.seconds > 0 for each in lag if each.records)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("ordered", [False, True])
 def test_channel(store, topic, ordered):
     with at_most(16):
@@ -142,6 +148,7 @@ def test_channel(store, topic, ordered):
         assert (channel.counts().acked, channel.counts().requeued) == (RECORDS, RECORDS)
 
 
+@pytest.mark.sampled(1)
 def test_an_ordered_channel_costs_at_most_three_times_an_unordered_one(store, topic):
     values, round_trips = fill(topic, keys=100), []
     for ordered in (False, True):
@@ -157,6 +164,7 @@ def test_an_ordered_channel_costs_at_most_three_times_an_unordered_one(store, to
     assert round_trips[1] <= 3 * round_trips[0] <= 3 * 4 * 14
 
 
+@pytest.mark.sampled(1)
 def test_pubsub(store, topic):
     store.create_topic("idle")
     with store.pubsub(ignore_subscribe_messages=True) as subscription:
@@ -168,12 +176,14 @@ def test_pubsub(store, topic):
             assert sorted(subscription.get_message(timeout=0)["data"] for _ in values) == values
 
 
+@pytest.mark.sampled(1)
 def test_follow(store, topic):
     values = fill(topic)
     with at_most(4):
         assert values_of(next(store.follow(topic, dict.fromkeys(range(topic.partitions), (0, 0))))) == values
 
 
+@pytest.mark.sampled(1)
 def test_read_and_resolve(store, topic):
     values = fill(topic)
     between = datetime.fromtimestamp(store.context.now_us() / 1e6, UTC)
@@ -210,6 +220,7 @@ def test_fetched_slices_survive_compaction_and_report_damage_in_order(shared, st
         next(records)
 
 
+@pytest.mark.sampled(1)
 def test_reading_objects_does_not_query_their_address_for_each(store, topic):
     with store.stage() as stage:
         for partition in range(min(20, topic.partitions)):

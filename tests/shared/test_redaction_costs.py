@@ -50,6 +50,7 @@ def test_no_object_that_topics_share_keeps_the_values(shared):
     assert store.verify().ok
 
 
+@pytest.mark.exhaustive
 def test_ten_thousand_ids_download_little_more_than_their_segment(shared, bucket_proxy):
     store = shared.open()
     topic = store.create_topic("visits", schema=people([0]).schema, compression=None)
@@ -72,6 +73,7 @@ def test_partitions_without_a_match_add_no_round_trips(shared):
     assert found[1] <= found[0] + 2
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("step", ["write", "persist"])
 def test_a_segment_that_is_sealed_during_its_rewrite_is_redacted_again(shared, monkeypatch, step):
     def overtaken(*arguments, **options):

@@ -119,6 +119,7 @@ def open_kind(kind, path, request):
             yield store
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["directory", "cold", "shared"])
 def test_costs_do_not_grow_with_the_replaced_topics(kind, tmp_path, request):

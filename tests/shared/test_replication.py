@@ -62,6 +62,7 @@ def assert_unknown(admin, call, how="pg_cancel_backend"):
     assert (future.exception().outcome, waits > 0) == ("unknown", True)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("how", ["pg_cancel_backend", "pg_terminate_backend"])
 def test_an_interrupted_wait_is_not_a_success(shared, admin, how):
     local = shared.open()
@@ -96,6 +97,7 @@ def test_a_repeated_request_waits_although_it_changes_nothing(shared, admin):
     assert driver.row("receipt", id="other") is None
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("write", ["push", "push_table"])
 def test_a_write_succeeds_once_the_standby_confirms_it(shared, admin, primary, write):
     shared.open().create_topic("t").push(b"a")

@@ -29,6 +29,7 @@ def temporary(tmp_path, monkeypatch):
     return path
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("work", ["store.maintain()", "store.topic('t').push_file(b'secret')"])
 def test_maintenance_removes_the_files_of_a_killed_process(shared_database, tmp_path, temporary, work):

@@ -68,6 +68,7 @@ def test_delivery_is_kept_when_the_working_host_falls_silent(shared, url, first,
         delivery.ack()
 
 
+@pytest.mark.exhaustive
 def test_delivery_is_kept_when_the_working_host_restarts_beside_a_silent_one(shared, url, first, second):
     first.hang()
     with jjq.open(url, maintenance=False) as store:

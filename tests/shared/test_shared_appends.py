@@ -57,6 +57,7 @@ def refuse(shared, topic):
     shared.sql(f"ALTER TABLE tails ADD CHECK (uuid <> '{active}') NOT VALID")
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("count", [2, 20])
 def test_pushes_to_many_topics_take_one_round_trip(store, pool, count):
     topics = warm_topics(store, count)
@@ -126,6 +127,7 @@ def test_an_interrupt_fails_only_the_interrupted_thread(store, pool, monkeypatch
     assert [values(topic)[2:] for topic in topics] == [[b"t0"], [b"t1"], [b"t2"]]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "identity", [{"producer": b"abc", "sequence": 1}, {"sequenced": ProducerSequence(7, 0, 0, False)}]
 )

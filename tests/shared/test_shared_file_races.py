@@ -60,6 +60,7 @@ def collect(store):
     store.context.cold.collect(store.context.now_us(), sidecars=True)
 
 
+@pytest.mark.sampled(1)
 @before_and_after_naming
 def test_correction_survives_a_merge_of_the_segments_that_it_reuses(stores, monkeypatch, moment):
     store, other = stores
@@ -77,6 +78,7 @@ def test_correction_survives_a_merge_of_the_segments_that_it_reuses(stores, monk
     assert_only_current_files_remain(store, CORRECTED_ROWS)
 
 
+@pytest.mark.sampled(1)
 @before_and_after_naming
 def test_correction_survives_the_expiry_of_a_segment_that_it_reuses(stores, monkeypatch, moment):
     store, other = stores
@@ -100,6 +102,7 @@ def test_correction_survives_the_expiry_of_a_segment_that_it_reuses(stores, monk
     assert_only_current_files_remain(store, rows(store))
 
 
+@pytest.mark.sampled(1)
 @before_and_after_naming
 def test_revert_changes_nothing_if_the_replaced_topic_is_erased(stores, monkeypatch, moment):
     store, other = stores
@@ -116,6 +119,7 @@ def test_revert_changes_nothing_if_the_replaced_topic_is_erased(stores, monkeypa
     assert_only_current_files_remain(store, CORRECTED_ROWS)
 
 
+@pytest.mark.sampled(2)
 @before_and_after_naming
 def test_correction_does_not_bring_back_a_file_that_was_redacted_meanwhile(stores, monkeypatch, moment):
     store, other = stores
@@ -131,6 +135,7 @@ def test_correction_does_not_bring_back_a_file_that_was_redacted_meanwhile(store
     assert_only_current_files_remain(store, [(2, None) if row == (2, 7) else row for row in CORRECTED_ROWS])
 
 
+@pytest.mark.sampled(1)
 def test_corrections_lose_nothing_beside_maintenance_without_grace(stores):
     store, other = stores
     stop = threading.Event()

@@ -55,6 +55,7 @@ def load_packs(store, days):
     assert len(object_sizes(store)) == days
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("load_days", [load, load_packs])
 def test_correction_adds_only_its_changes_and_costs_the_same_with_more_segments(store, load_days):
     costs = []

@@ -14,6 +14,7 @@ from tests.support.shared import Shared, wait_until
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("end", ["close", "empty", "delete"])
 def test_cached_bytes_serve_later_reads_and_end_with_their_snapshot(
     shared_database, bucket, bucket_proxy, monkeypatch, end

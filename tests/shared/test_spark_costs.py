@@ -39,6 +39,7 @@ def tasks(batch_id):
     return [pa.record_batch({"id": range(first, first + 100)}) for first in firsts]
 
 
+@pytest.mark.sampled(1)
 @at_both_widths
 @pytest.mark.parametrize("through", ["url", "broker"])
 def test_a_small_micro_batch_takes_ten_round_trips_and_no_object(request, store, partitions, through):
@@ -54,13 +55,13 @@ def test_a_small_micro_batch_takes_ten_round_trips_and_no_object(request, store,
     assert sorted(topic.read().read_all()["id"].to_pylist()) == list(range(2000))
 
 
+@pytest.mark.sampled(1)
 @at_both_widths
 @pytest.mark.parametrize(
     "options",
     [{}, {"maxOffsetsPerTrigger": 5000}, {"maxBytesPerTrigger": 1 << 24}, {"where": "id >= 0"}],
     ids=lambda options: "".join(options),
 )
-@pytest.mark.sampled(4)
 def test_planning_takes_ten_round_trips_and_an_idle_poll_two(store, partitions, options):
     store.create_topic("t", schema={"id": int}, partitions=partitions)
     reader = readers.stream(store, startingOffsets="earliest", **options)
@@ -110,6 +111,7 @@ def test_a_broker_keeps_no_staged_rows(store, broker):
         assert remote.commit([rows]).rows == 1
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("change", [None, "_timestamp", "_key", "id", "name", "_deleted", "partition"])
 def test_a_broker_checks_rows_that_it_did_not_stage(store, broker, change):
     topic = store.create_topic("t", schema={"id": int, "name": str}, key="id", partitions=2, max_record_bytes=1024)

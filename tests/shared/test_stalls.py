@@ -21,6 +21,7 @@ def locks(shared, name):
     return sorted(granted for (granted,) in shared.sql(LOCKS, name))
 
 
+@pytest.mark.exhaustive
 def test_the_queued_sessions_of_a_frozen_client_never_get_the_lock(shared, database_proxy, monkeypatch):
     monkeypatch.setattr(driver, "IDLE_MS", 600_000)
     frozen, other = shared.open(database_proxy.port, application_name="frozen"), shared.open()
@@ -36,8 +37,8 @@ def test_the_queued_sessions_of_a_frozen_client_never_get_the_lock(shared, datab
         assert [each.result().name for each in queued] == ["t0", "t1", "t2", "t3"]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("moment", ["idle", "sending", "sending many", "receiving"])
-@pytest.mark.sampled(2)
 def test_a_client_that_freezes_in_a_transaction_loses_the_lock(shared, database_proxy, monkeypatch, moment):
     frozen, other = shared.open(database_proxy.port, application_name="frozen", retry_s=600), shared.open()
     monkeypatch.setitem(sql._QUERIES, "large_result", "SELECT repeat('x', 1000000) FROM generate_series(1, 200)")

@@ -54,6 +54,7 @@ def test_small_pushes_are_inline_until_compaction(shared):
     assert set(Path(tempfile.gettempdir()).iterdir()) <= before
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("value", [b"a", LARGE], ids=["inline", "object"])
 def test_a_resent_append_is_stored_once_by_any_handle(shared, value):
     stores = [shared.open() for _ in range(3)]
@@ -163,6 +164,7 @@ def test_a_bucket_outage_cannot_fill_the_database(shared_database, bucket, bucke
         assert (len(shared.files()), values(topic)) == (1, [value] * 3)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "damage", ["UPDATE batches SET body = set_byte(body, 40, 255) WHERE base = 1", "DELETE FROM batches WHERE base = 1"]
 )
@@ -212,6 +214,7 @@ def test_a_copy_on_the_same_server_deletes_no_objects(database, bucket):
         assert values(store.topic("t")) == [LARGE]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("default", "used"), [("off", "on"), ("remote_apply", "remote_apply")])
 def test_commits_are_durable_whatever_the_default(shared, default, used):
     shared.sql("ALTER TABLE receipts ADD mode text DEFAULT current_setting('synchronous_commit')")

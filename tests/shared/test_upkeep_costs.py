@@ -75,6 +75,7 @@ def populate(store, topics, partitions):
         store.create_topic(f"e{number}", ephemeral=True).push(b"a")
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("topics", "partitions"), [(1, 4), (12, 4), (2, 100)])
 def test_idle_maintenance_and_statistics_have_a_fixed_cost(local, topics, partitions):
     store = local.open()
@@ -92,6 +93,7 @@ def test_idle_maintenance_and_statistics_have_a_fixed_cost(local, topics, partit
     assert idle.store_wide_locks == reading.store_wide_locks == 0
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("topics", "partitions"), [(6, 4), (1, 100)])
 def test_metrics_and_the_console_have_a_fixed_cost(local, topics, partitions):
     held = list(populate(local.open(), topics, partitions))
@@ -107,6 +109,7 @@ def test_metrics_and_the_console_have_a_fixed_cost(local, topics, partitions):
     assert {path: count for path, count in costs.items() if count > 50} == {}
 
 
+@pytest.mark.exhaustive
 def test_statistics_read_together_equal_those_read_one_by_one(local, monkeypatch):
     store, start = local.open(), now_us()
     monkeypatch.setattr(store.context.storage.database, "now_us", lambda: start + 30_000_000)
@@ -170,6 +173,7 @@ def test_retention_fetches_only_the_rows_that_are_due(local, monkeypatch):
     assert len(fetched) <= 3 + 1 + 2
 
 
+@pytest.mark.exhaustive
 @at_both_widths
 def test_retention_and_emptying_cost_the_same_at_any_width(local, partitions):
     store = local.open()
@@ -186,6 +190,7 @@ def test_retention_and_emptying_cost_the_same_at_any_width(local, partitions):
     assert (values(topic), store.stats()["subscribers"][0]["lost"]) == ([], 0)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("files", [8, 40])
 def test_a_swap_costs_the_same_for_any_number_of_segments(local, files):
     store = local.open()
@@ -257,6 +262,7 @@ def rounds(relay, call):
         relay.intercept = lambda _: None
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("partitions", [4, *(pytest.param(each, marks=pytest.mark.exhaustive) for each in (12, 100))])
 def test_requests_overlap_across_partitions(relayed, partitions, monkeypatch):
     monkeypatch.setattr("jjq.storage.bucket.packs.MEMBER_BYTES", 0)  # an object for each file

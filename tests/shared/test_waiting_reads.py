@@ -55,6 +55,7 @@ def test_idle_reads_share_one_statement(shared, monkeypatch):
     assert costs.round_trips == 1
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("change", ["push", "delete"])
 def test_the_last_poll_sees_an_earlier_change_whose_notification_was_lost(shared, monkeypatch, change):
     store, other = shared.open(), shared.open()

@@ -59,6 +59,7 @@ def value_of(receive):
     return delivery.record.value
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("workers", "most"), [(1, 14), (3, 24), (12, 24)])
 def test_statements_of_a_job_do_not_grow_with_the_pool(shared, topic, monkeypatch, workers, most):
     channels, done, stop = [shared.open().channel("t", "c") for _ in range(workers)], [], threading.Event()
@@ -105,6 +106,7 @@ def test_statements_of_a_job_do_not_grow_with_the_pool(shared, topic, monkeypatc
     assert max(processes for _, processes in costs) <= 3  # the first, and the two that move up
 
 
+@pytest.mark.exhaustive
 def test_a_worker_that_was_alone_and_is_busy_gives_way(shared, topic):
     first = waiting(shared.open())
     topic.push(b"a")
@@ -136,6 +138,7 @@ def test_a_frozen_holder_is_passed_over_and_then_removed(shared, topic, monkeypa
         frozen.consumer.close()
 
 
+@pytest.mark.exhaustive
 def test_a_worker_that_others_keep_outrunning_joins_the_queue(shared, topic, monkeypatch):
     rival, slow, request = shared.open().channel("t", "c"), shared.open(), ChannelLeaser._add_lease_requests
 

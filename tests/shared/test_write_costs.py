@@ -46,6 +46,7 @@ def records_at(topic, positions):
     return [stored[each.partition, each.offset] for each in positions]
 
 
+@pytest.mark.sampled(1)
 @at_both_widths
 def test_a_keyed_push_is_one_statement(store, partitions):
     topic, pushed = warm_topic(store, partitions), [key.upper() for key in KEYS]
@@ -56,6 +57,7 @@ def test_a_keyed_push_is_one_statement(store, partitions):
     assert records_at(topic, positions) == pushed
 
 
+@pytest.mark.sampled(1)
 @at_both_widths
 def test_a_producer_flush_is_one_statement(store, partitions):
     topic = warm_topic(store, partitions)
@@ -67,6 +69,7 @@ def test_a_producer_flush_is_one_statement(store, partitions):
     assert records_at(topic, [each.result() for each in futures]) == [key.upper() for key in KEYS]
 
 
+@pytest.mark.sampled(1)
 @at_both_widths
 def test_starting_segments_needs_no_transaction(shared, partitions):
     topic = warm_topic(shared.open(), partitions, segment_rows=1)
@@ -76,6 +79,7 @@ def test_starting_segments_needs_no_transaction(shared, partitions):
     assert [each.state for each in topic.segments(0)] == ["rolled", "rolled", "active"]
 
 
+@pytest.mark.sampled(1)
 @at_both_widths
 def test_pushes_that_wait_together_share_a_statement_across_partitions(shared, partitions):
     store = shared.open()
@@ -90,6 +94,7 @@ def test_pushes_that_wait_together_share_a_statement_across_partitions(shared, p
     assert records_at(topic, positions) == [b"%d" % n for n in range(40)]
 
 
+@pytest.mark.sampled(1)
 @at_both_widths
 def test_a_commit_of_files_costs_the_same_at_any_width(shared_database, tmp_path, partitions):
     url = Shared(shared_database, None).url
@@ -110,6 +115,7 @@ def commit_two_stages(store, partitions):
     assert sorted(values(topic)) == sorted(KEYS * 4)
 
 
+@pytest.mark.sampled(1)
 @at_both_widths
 def test_a_small_commit_creates_no_object(shared, partitions):
     store = shared.open()
@@ -143,6 +149,7 @@ def test_staged_rows_follow_a_schema_change_and_commit_once(shared):
     assert store.topic("t").read().read_all().to_pylist() == [{"n": 1 << 40, "note": "wide"}, {"n": 1, "note": None}]
 
 
+@pytest.mark.sampled(1)
 def test_small_and_large_requests_of_one_push_keep_their_records(store):
     topic = store.create_topic("t", partitions=4)
     keys = KEYS[:8]
@@ -150,6 +157,7 @@ def test_small_and_large_requests_of_one_push_keep_their_records(store):
     assert records_at(topic, topic.push_many(pushed, keys=keys)) == pushed
 
 
+@pytest.mark.sampled(1)
 def test_a_keyed_push_is_routed_again_after_partitions_are_added(shared, store):
     topic = warm_topic(store, 2)
     shared.open().alter_topic("t", partitions=5)

@@ -75,7 +75,7 @@ def test_segment_is_loaded_only_when_its_subscriber_is_first_used(store: jjq.Sto
     assert segment["bytes"] > 1024 * VALUE_BYTES
 
 
-@pytest.mark.sampled(fast=1)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("compression", [None, "zstd"])
 @pytest.mark.slow
 def test_pops_find_prefetched_records_across_segment_boundaries(store: jjq.Store, compression: str) -> None:
@@ -294,6 +294,7 @@ def test_the_active_segment_stays_however_small_the_budget(tmp_path: Path) -> No
         assert [record.offset for record in follower.poll(5)] == list(range(2 * ROWS + 1, 2 * ROWS + 6))
 
 
+@pytest.mark.slow
 def test_disabled_cache_keeps_and_prefetches_nothing(tmp_path: Path) -> None:
     with jjq.open(tmp_path / "store", hot_bytes=0, maintenance=False) as store:
         fill(store)
@@ -313,7 +314,7 @@ def test_budget_is_a_size_in_bytes(tmp_path: Path, wrong: Any) -> None:
 # --- what is read does not change ----------------------------------------------------------------------------------------
 
 
-@pytest.mark.sampled(fast=1)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("budget", [0, 200_000, jjq.config.HOT_BYTES])
 @pytest.mark.slow
 def test_random_reads_return_the_same_records_regardless_of_caching(tmp_path: Path, budget: int) -> None:
@@ -370,6 +371,7 @@ def test_expired_records_are_lost_even_if_cached(store: jjq.Store) -> None:
         subscriber.pop()
 
 
+@pytest.mark.slow
 def test_reading_continues_after_a_segment_is_compacted_and_its_memory_is_freed(store: jjq.Store) -> None:
     topic = store.create_topic("t", sync="none")
     for first in (0, 1500):
@@ -436,6 +438,7 @@ def test_idle_thread_exits_and_restarts_on_demand(store: jjq.Store, monkeypatch:
         store.reset_writer("w")
 
 
+@pytest.mark.slow
 def test_records_are_read_when_no_thread_can_start(store: jjq.Store, monkeypatch: pytest.MonkeyPatch) -> None:
     """Python 3.12 refuses new threads once the main thread has ended."""
     tried = []
@@ -453,7 +456,7 @@ def test_records_are_read_when_no_thread_can_start(store: jjq.Store, monkeypatch
         store.close()
 
 
-@pytest.mark.sampled(fast=1)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("begun", [False, True], ids=["before", "after"])
 @pytest.mark.slow
 def test_interrupt_while_the_thread_starts_leaves_one_thread(
@@ -487,6 +490,7 @@ def test_unreferenced_store_can_be_garbage_collected(tmp_path: Path) -> None:
     assert all(held.reader is not reader for held in store.hot._entries.values())
 
 
+@pytest.mark.slow
 def test_a_forked_child_has_a_hot_store_of_its_own(store: jjq.Store) -> None:
     fill(store)
     subscriber = store.create_subscriber("t", "s")

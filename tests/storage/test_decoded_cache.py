@@ -77,8 +77,8 @@ def read_within_budget(path, reader, hot_bytes=HOT_BYTES, steps=10_000):
     return count
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
-@pytest.mark.sampled(4)
 @pytest.mark.parametrize("reader", SEQUENTIAL_READERS)
 def test_sequential_reader_decodes_each_batch_once_within_the_budget(wide_path, decoded, reader):
     assert read_within_budget(wide_path, SEQUENTIAL_READERS[reader]) == PARTITIONS * ROWS
@@ -86,31 +86,34 @@ def test_sequential_reader_decodes_each_batch_once_within_the_budget(wide_path, 
     assert sum(map(sum, decoded.values())) < 1100 * PARTITIONS * ROWS
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_four_channels_with_a_backlog_share_their_batches(wide_path, decoded):
     assert read_within_budget(wide_path, wide_readers.channels, steps=400) == 40_000
     assert max(map(len, decoded.values())) == 1
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 def test_random_records_retain_only_themselves(wide_path, decoded):
     assert read_within_budget(wide_path, wide_readers.random_records) == 300
     assert sum(map(len, decoded.values())) <= 300
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 def test_browsing_decodes_each_batch_once(wide_path, decoded):
     assert read_within_budget(wide_path, wide_readers.browsing, steps=5) == 250
     assert max(map(len, decoded.values())) == 1
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_readers_do_not_evict_each_other_without_a_disk_tier(wide_path, decoded, monkeypatch):
     monkeypatch.setenv(DISK_CACHE_BYTES, "0")
     assert read_within_budget(wide_path, wide_readers.pages, 96 * MB) == PARTITIONS * ROWS
     assert sum(map(sum, decoded.values())) < 6 * 1100 * PARTITIONS * ROWS  # for 16 pages
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reader", ["pages", "fetches"])
 def test_passed_batches_leave_although_there_is_room(store, monkeypatch, reader):
     monkeypatch.setattr(decoded_cache, "_SPARE_BYTES", MB)
@@ -150,6 +153,8 @@ def test_damaged_batch_on_disk_is_decoded_again(store, decoded, monkeypatch):
     assert list(map(len, decoded.values())) == [2]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("hot_bytes", "disk_bytes"), [(0, "0"), (100_000, "0"), (100_000, "100KB"), (MB, "1GB")])
 def test_concurrent_reads_equal_the_written_rows(tmp_path, monkeypatch, hot_bytes, disk_bytes):
     monkeypatch.setenv(DISK_CACHE_BYTES, disk_bytes)

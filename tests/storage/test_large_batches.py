@@ -49,6 +49,7 @@ def test_batches_are_smaller_with_many_partitions_long_rows_or_lookups(store, se
     assert least <= len(pa.ipc.open_file(path).get_batch(0)) <= most
 
 
+@pytest.mark.slow
 def test_consumers_decode_each_batch_once(store, decoded):
     topic, positions = fill(store, partitions=2, filled=2), [0, 0]
     while positions[0] < ROWS:
@@ -59,6 +60,7 @@ def test_consumers_decode_each_batch_once(store, decoded):
     assert decoded.call_count == 2
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("hot_bytes", "most"), [(256 << 20, 2), (24 << 20, 2 * 5)])  # chunks of 3 MiB
 def test_subscriber_decodes_a_batch_again_only_if_its_cache_is_small(store, decoded, monkeypatch, hot_bytes, most):

@@ -60,6 +60,7 @@ def test_undisturbed_upload_is_sent_once(objects, relay, path):
     assert [request.method for request in relay.requests] == ["HEAD", "POST", "PUT", "PUT", "POST", "HEAD"]
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("reply", "is_applied"),
     [

@@ -39,6 +39,7 @@ def use_every_kind_of_segment(store):
     return subscriber, channel
 
 
+@pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize("kind", ["background maintenance", "broker without maintenance", "maintain"])
 def test_space_of_an_emptied_topic_is_freed(tmp_path, monkeypatch, kind):
     monkeypatch.setattr(scheduler, "INTERVAL_S", 0.05)

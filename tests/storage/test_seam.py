@@ -18,6 +18,7 @@ def classes(package):
         yield from (node for node in ast.walk(ast.parse(path.read_text())) if isinstance(node, ast.ClassDef))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("backend", ["directory", "postgres"])
 @pytest.mark.slow
 def test_no_backend_class_extends_the_engine_the_catalog_or_a_shared_part(backend):
@@ -31,6 +32,7 @@ def test_no_untyped_value_crosses_the_seam(module):
     assert not [node.lineno for node in ast.walk(tree) if isinstance(node, ast.Name) and node.id == "Any"]
 
 
+@pytest.mark.slow
 def test_every_catalog_transaction_is_retried():
     methods = [method for each in classes("catalog") for method in each.body if isinstance(method, ast.FunctionDef)]
     opening = [each for each in methods if re.search(r"with \S*driver\b.*\.(write|snapshot)\(", ast.unparse(each))]

@@ -87,6 +87,7 @@ def test_store_is_not_upgraded_while_another_process_has_it_open(
     assert version_of(path) == LATEST
 
 
+@pytest.mark.slow
 def test_concurrent_upgrades_do_not_block_each_other(tmp_path: Path) -> None:
     path = tmp_path / "store"
     made_by(LATEST - 1, path)

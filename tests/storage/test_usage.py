@@ -32,6 +32,7 @@ def megabytes(parts):
     return [round(parts[f"{name}_bytes"] / MB) for name in ("records", "snapshot", "replaced", "obsolete")]
 
 
+@pytest.mark.slow
 def test_the_parts_add_up_to_what_the_directory_takes(store):
     fill(store)
     found = store.stats()["store"]
@@ -62,6 +63,7 @@ def test_growing_files_are_measured_without_listing_their_directories(store, mon
     assert after - before == pytest.approx(500_000, rel=0.1)
 
 
+@pytest.mark.slow
 def test_a_cold_store_is_reported_beside_the_disk(store, tmp_path):
     store.set_cold_store((tmp_path / "cold").as_uri())
     fill(store)

@@ -6,6 +6,7 @@ import pytest
 import jjq
 
 
+@pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize("compression", ["lz4", "zstd"])
 def test_few_rows_with_many_columns(tmp_path, compression):
     rows = pa.table({f"c{n}": ["a", None] for n in range(500)})

@@ -60,6 +60,7 @@ sys.stdin.read()
 """
 
 
+@pytest.mark.slow
 def test_locks_end_with_their_owner_although_its_fork_lives(paths):
     with subprocess.Popen([sys.executable, "-c", KILLED_OWNER, *paths], stdin=subprocess.PIPE) as owner:
         assert owner.wait() == -signal.SIGKILL

@@ -77,6 +77,7 @@ def test_waiter_goes_before_the_previous_holder(path: Path) -> None:
     files.close(other)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not hasattr(fcntl, "F_OFD_SETLKW"), reason="the system has no such locks, so there are no turns")
 def test_queue_position_is_released_when_its_process_dies(path: Path) -> None:
     mine = files.open_rw(path)

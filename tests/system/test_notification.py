@@ -55,6 +55,7 @@ def alone(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
             os.close(fd)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("alone")
 @pytest.mark.parametrize(("watched", "most"), [(True, 4), (False, 34)])
 def test_wait_is_not_a_busy_loop(bell: Path, watched: bool, most: int) -> None:
@@ -127,6 +128,7 @@ def test_write_while_the_watch_list_is_computed_ends_the_sleep(bell: Path) -> No
         each.close()
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="inotify is Linux's")
 @pytest.mark.usefixtures("alone")
 @pytest.mark.parametrize("first", ["one that is woken", "one whose time is over"])

@@ -101,6 +101,7 @@ def test_map_raises_the_first_failure_after_the_other_calls_have_ended():
     assert len(started) <= 3 + request_pool.WIDTH
 
 
+@pytest.mark.slow
 def test_nested_maps_finish_although_they_exhaust_the_pool():
     def slowly(number):
         time.sleep(0.05)
@@ -110,6 +111,7 @@ def test_nested_maps_finish_although_they_exhaust_the_pool():
     assert list(sums) == [4 * number for number in range(40)]
 
 
+@pytest.mark.slow
 def test_full_pool_blocks_neither_another_caller_nor_a_forked_child():
     arrived, release = threading.Barrier(request_pool.SLOTS + 1, timeout=60), threading.Event()
 

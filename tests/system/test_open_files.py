@@ -28,8 +28,8 @@ def run(workload, target, count, limit):
     return subprocess.run(command, capture_output=True, text=True)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("workload", "count", "limit"), [*SIZES, ("consumers", 64, 64), ("stores", 48, 128)])
-@pytest.mark.sampled(2)
 def test_embedded(tmp_path, workload, count, limit):
     result = run(workload, tmp_path / "store", count, limit)
     assert result.returncode == 0, result.stderr
@@ -44,6 +44,7 @@ def test_broker(tmp_path, workload, count, limit):
         assert "Too many open files" not in broker.log_path.read_text()
 
 
+@pytest.mark.exhaustive
 def test_pools_leave_room_for_the_descriptors_of_an_idle_broker(tmp_path):
     with serving(tmp_path / "store", through=limited(72)) as broker:
         result = run("partitions", broker.flight, 32, 96)

@@ -38,6 +38,7 @@ def test_the_contract_holds_on_the_portable_path(selection):
     assert " passed" in on_darwin("-m", "pytest", "-q", "-p", "no:cacheprovider", *tests, "-k", selection)
 
 
+@pytest.mark.slow
 @simulated
 def test_a_push_on_macos_flushes_the_drive_cache(tmp_path):
     script = """
@@ -54,6 +55,7 @@ with jjq.open(sys.argv[1], maintenance=False) as store:
     assert synced == [str(segment.stat().st_ino)]
 
 
+@pytest.mark.slow
 @simulated
 def test_the_boot_id_on_macos_is_the_boot_session():
     script = "from jjq.system.platform import boot_id; print(boot_id())"

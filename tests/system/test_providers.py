@@ -219,6 +219,7 @@ def test_gcs_archives_restores_and_reads_only_ranges(tmp_path):
     assert {each.headers["Range"] is None for each in gcs.requests if each.query.get("alt") == "media"} == {False}
 
 
+@pytest.mark.slow
 def test_gcs_read_retries_and_tells_a_missing_object_from_an_outage():
     with clouds.Gcs() as gcs:
         gcs.objects = {f"prefix/{OWNER}": b"", "prefix/data/a": b"0123456789"}

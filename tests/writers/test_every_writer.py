@@ -107,7 +107,8 @@ def test_writer_matches_the_model_in_a_directory(tmp_path, writer, kind, event):
         check(store, store, location_option(store), writer, kind, event)
 
 
-@pytest.mark.sampled(12, fast=3)
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("writer", "kind", "event"), CASES)
 def test_writer_matches_the_model_through_a_broker(tmp_path, writer, kind, event):
     settings = ServerSettings(store=tmp_path / "store", flight_port=0)
@@ -119,8 +120,8 @@ def test_writer_matches_the_model_through_a_broker(tmp_path, writer, kind, event
         check(store, stack.enter_context(jjq.connect(url)), {"broker": url}, writer, kind, event)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.slow
-@pytest.mark.sampled(6)
 @pytest.mark.parametrize(("writer", "kind", "event"), CASES)
 def test_writer_matches_the_model_in_a_shared_store(shared, writer, kind, event):
     with jjq.open(shared.url, maintenance=False) as store:

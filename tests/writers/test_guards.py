@@ -69,6 +69,7 @@ def spark_dynamic(*arguments, **options):
 every_overwrite = pytest.mark.parametrize("overwrite", [python, duckdb, spark, spark_dynamic])
 
 
+@pytest.mark.sampled(fast=9)
 @every_overwrite
 @pytest.mark.parametrize(
     ("settings", "metadata", "is_own", "warned"),
@@ -89,6 +90,7 @@ def test_a_rewrite_warns_of_the_metadata_that_it_drops(store, caplog, overwrite,
     assert (stored(store), len(caplog.records)) == ([(2, 2), (1, 1)], bool(warned))
 
 
+@pytest.mark.sampled(4, fast=2)
 @every_overwrite
 @pytest.mark.parametrize("key", ["id", None])
 def test_detaching_a_large_object_is_refused_in_a_rewrite_and_otherwise_logged(store, caplog, overwrite, key):
@@ -101,6 +103,7 @@ def test_detaching_a_large_object_is_refused_in_a_rewrite_and_otherwise_logged(s
     assert [loss for loss in LOSSES if loss in caplog.text] == ["large objects"]
 
 
+@pytest.mark.sampled(4)
 @every_overwrite
 @pytest.mark.parametrize(
     ("key", "change", "precondition", "rows"),
@@ -145,6 +148,8 @@ def test_a_saved_read_point_detects_only_a_later_trim(store, write):
     assert store.topic("t").read().read_all()["id"].to_pylist() == [2]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @every_overwrite
 def test_a_rewrite_does_not_bring_redacted_values_back(store, overwrite):
     create(store).push({"id": 1, "day": 1})
@@ -161,6 +166,7 @@ def test_a_rewrite_fails_if_its_topic_was_replaced(store, overwrite):
     assert stored(store) == []
 
 
+@pytest.mark.slow
 @every_overwrite
 def test_a_compacted_topic_keeps_its_record_keys_and_current_values(store, overwrite):
     create(store, cleanup_policy="compact").push_table(batch((1, 0), (1, 1)), key="id")
@@ -175,6 +181,7 @@ def test_a_compacted_topic_keeps_its_record_keys_and_current_values(store, overw
     assert stored(store) == [(1, 5), (1, 2)]
 
 
+@pytest.mark.sampled(4)
 @every_overwrite
 @pytest.mark.parametrize("key", ["id", None])
 def test_an_append_only_topic_refuses_an_overwrite(store, overwrite, key):

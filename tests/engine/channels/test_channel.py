@@ -340,6 +340,7 @@ def test_receiving_some_due_records_leaves_the_rest_for_others(consumer: Consume
     assert caught.value.expired == [(0, 0), (0, 2), (0, 3)]
 
 
+@pytest.mark.slow
 def test_every_record_is_redelivered_until_acknowledged(store: jjq.Store, clock: Clock) -> None:
     topic = store.create_topic("many", sync="none")
     topic.push_many([b"%d" % n for n in range(1000)])

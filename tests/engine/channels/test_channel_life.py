@@ -139,6 +139,7 @@ def interrupt_join(patch: pytest.MonkeyPatch, directory, step: int, interrupt) -
     return operations
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("deleted", "error_class"), [("channel", jjq.ChannelNotFound), ("topic", jjq.TopicDeleted)])
 def test_deletion_at_any_step_of_a_join_is_reported_and_leaves_no_files(
     store: jjq.Store, deleted: str, error_class: type[jjq.JjqError]

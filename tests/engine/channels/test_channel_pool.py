@@ -62,6 +62,7 @@ def calls_of(monkeypatch, owner, name):
     return calls
 
 
+@pytest.mark.slow
 def test_threads_and_coroutines_take_turns_and_a_record_costs_one_lease(store, topic, no_timers, monkeypatch):
     channels, waits = [store.channel("t", "c") for _ in range(8)], []
     with ThreadPoolExecutor(8) as pool:
@@ -77,6 +78,7 @@ def test_threads_and_coroutines_take_turns_and_a_record_costs_one_lease(store, t
     assert [len(requests) for _, requests in transactions] == [1] * 8
 
 
+@pytest.mark.slow
 def test_a_batch_is_divided_in_one_transaction(store, topic, no_timers, monkeypatch):
     with ThreadPoolExecutor(3) as pool:
         waits = [start(pool, store.channel("t", "c"), 10) for _ in range(3)]
@@ -98,6 +100,7 @@ def test_a_full_consumer_is_skipped_until_it_settles(store, topic, no_timers):
         assert values(first.result()) == [b"c"]
 
 
+@pytest.mark.slow
 def test_a_record_is_read_by_one_of_the_stores_on_a_directory(store, topic, no_timers, monkeypatch):
     with ThreadPoolExecutor(4) as pool:
         stores = [jjq.open(store.path, maintenance=False) for _ in range(4)]
@@ -119,6 +122,7 @@ def test_a_record_is_read_by_one_of_the_stores_on_a_directory(store, topic, no_t
                 each.close()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("is_local", [True, pytest.param(False, marks=pytest.mark.slow)])
 def test_a_frozen_watcher_delays_the_others_until_their_next_check(store, topic, no_timers, monkeypatch, is_local):
     monkeypatch.setattr(channel_owner, "STANDBY_S", 0.05)
@@ -138,6 +142,7 @@ def test_a_frozen_watcher_delays_the_others_until_their_next_check(store, topic,
             channel.close()
 
 
+@pytest.mark.slow
 def test_joining_takes_a_constant_number_of_liveness_checks(store, topic, monkeypatch):
     checks, channels = calls_of(monkeypatch, coordinator, "is_locked"), [store.channel("t", "c") for _ in range(60)]
     topic.push_many([b"a"] * 60)
@@ -145,6 +150,7 @@ def test_joining_takes_a_constant_number_of_liveness_checks(store, topic, monkey
     assert len(checks) <= 4 * 60
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["cancel", "close", "interrupt"])
 def test_a_receive_that_ends_during_its_lease_uses_no_attempt(store, topic, how, monkeypatch):
     channel, collect, leased = store.channel("t", "c"), ChannelLeaser.collect, threading.Event()
@@ -180,6 +186,7 @@ def test_a_signal_handler_can_close_a_channel_during_its_transaction(store, topi
     assert [(each.record.value, each.attempts) for each in store.channel("t", "c").receive()] == [(b"a", 1)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", [(ChannelLeaser, "plan"), (channel_requests, "_apply")])
 def test_exception_of_a_signal_handler_stays_in_the_main_thread(store, topic, no_timers, monkeypatch, step):
     own, other, function = store.channel("t", "c"), store.channel("t", "c"), getattr(*step)
@@ -199,6 +206,7 @@ def test_exception_of_a_signal_handler_stays_in_the_main_thread(store, topic, no
         assert values(wait.result()) == [b"a"]
 
 
+@pytest.mark.slow
 def test_records_that_a_blocked_loop_cannot_start_go_to_another_consumer(store, topic):
     channel, other = store.channel("t", "c", ack_timeout=2), store.channel("t", "c")
 
@@ -215,6 +223,7 @@ def test_records_that_a_blocked_loop_cannot_start_go_to_another_consumer(store, 
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_loop_that_is_blocked_in_every_iteration_still_gets_records(store, topic):
     channel = store.channel("t", "c", ack_timeout=0.5)
     topic.push(b"a")

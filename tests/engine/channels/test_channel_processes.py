@@ -113,8 +113,8 @@ def test_a_deferred_record_wakes_a_waiting_consumer_in_time(store: jjq.Store, an
     assert other.end() == [(b"a", 1)]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("how", ["requeue", "close", "die", "time out"])
-@pytest.mark.sampled(2)
 def test_returned_record_wakes_a_waiting_consumer(store: jjq.Store, another: Callable[..., Other], how: str) -> None:
     first = another(ack_timeout=1.0 if how == "time out" else 600.0)
     store.topic("t").push(b"a")
@@ -142,6 +142,7 @@ def test_released_key_wakes_a_waiting_consumer(store: jjq.Store, another: Callab
     assert other.end() == [(b"b", 1)]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("end", ["channel", "topic"])
 def test_deletion_ends_waits_and_deliveries_in_every_process(
     store: jjq.Store, another: Callable[..., Other], end: str
@@ -161,6 +162,7 @@ def test_deletion_ends_waits_and_deliveries_in_every_process(
     assert isinstance(waiter("receive"), kind)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("what", ["channel", "topic"])
 def test_unpausing_wakes_waiting_consumers(store: jjq.Store, another: Callable[..., Other], what: str) -> None:
     other = another()

@@ -124,6 +124,7 @@ def ack_together(channels, batches):
     return [future.exception(30) for future in futures]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("partitions", [1, 100])
 def test_delivery_takes_the_same_statements_with_any_number_of_partitions(store, partitions, no_timers, monkeypatch):
     topic = started(store, partitions=partitions)
@@ -151,6 +152,8 @@ def test_waiting_consumers_share_one_periodic_query(store, no_timers):
         shared._survey = shared._survey._replace(began_at=float("-inf"))
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("count", [2, 10])
 def test_ready_channels_share_a_transaction_and_its_round_trips(store, count, no_timers):
     topic = started(store)
@@ -164,6 +167,7 @@ def test_ready_channels_share_a_transaction_and_its_round_trips(store, count, no
     assert [(each.counts().acked, each.counts().in_flight) for each in channels] == [(1, 0)] * count
 
 
+@pytest.mark.slow
 def test_a_failure_stays_with_its_request(store):
     topic = started(store)
     channels = waiting(store, 3)
@@ -289,6 +293,8 @@ def test_a_slow_consumer_catches_up_from_storage_and_returns(store):
     assert channel._owner.leaser.reader.is_at_end()
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("timeout", [0.001, None])
 @pytest.mark.parametrize("change", ["requeue", "unpause", "die"])
 def test_a_change_without_a_notification_is_seen_before_a_wait_ends_empty(store, change, timeout, monkeypatch):
@@ -307,6 +313,7 @@ def test_a_change_without_a_notification_is_seen_before_a_wait_ends_empty(store,
     assert values(channel.receive(timeout=timeout)) == [b"a"]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 def test_a_waiting_consumer_sees_the_changes_of_another_process(store, location):
     def elsewhere(code):

@@ -80,6 +80,7 @@ class Simulation:
                 self.dispatch_state = self.dispatch_state.free(receive.consumer).notify()
 
 
+@pytest.mark.slow
 def test_no_record_waits_while_a_consumer_has_room():
     for seed in range(100):
         run = Simulation(seed)

@@ -313,6 +313,7 @@ def _subscribe_and_hang(path: str, ready: multiprocessing.synchronize.Event) -> 
     signal.pause()
 
 
+@pytest.mark.slow
 def test_a_subscription_whose_process_died_is_found_and_removed(store: jjq.Store) -> None:
     context = multiprocessing.get_context("spawn")
     ready = context.Event()
@@ -345,6 +346,7 @@ def test_bad_names_are_refused(store: jjq.Store, bad: str) -> None:
 # --- ephemeral topics ----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_the_suffix_makes_a_topic_ephemeral_and_bounded(store: jjq.Store) -> None:
     topic = store.create_topic("t#ephemeral", max_records=100)
     assert (topic.config.ephemeral, topic.config.sync) == (True, "none")

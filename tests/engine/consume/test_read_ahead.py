@@ -45,6 +45,7 @@ def test_many_partitions_are_read_no_further_than_a_poll_can_return(store: jjq.S
         assert ready(subscriber) <= fetcher.TAKE_BYTES
 
 
+@pytest.mark.slow
 def test_only_some_large_records_that_did_not_fit_are_kept(store: jjq.Store, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fetcher, "_LARGE_BYTES", 10 * MB)
     topic = store.create_topic("t", partitions=10, sync="none")
@@ -74,6 +75,7 @@ def test_wakeup_reads_only_as_much_as_the_next_poll_returns(store: jjq.Store, mo
     assert len(subscriber.poll(max_bytes=None)) == 9
 
 
+@pytest.mark.slow
 def test_large_rows_among_small_ones_are_decoded_within_the_byte_limit(store: jjq.Store) -> None:
     """Going by the average row size, a single push would be read in pieces of many rows."""
     topic = store.create_topic("t", sync="none")
@@ -115,6 +117,7 @@ def test_small_records_are_not_counted_one_by_one(
     assert len(counted) < 500
 
 
+@pytest.mark.slow
 def test_follower_reads_each_large_message_once(store: jjq.Store, monkeypatch: pytest.MonkeyPatch) -> None:
     read: list[int] = []
     scan = StreamReader.scan

@@ -264,6 +264,7 @@ def test_sleep_releases_every_record(store: jjq.Store, topic: jjq.Topic) -> None
     assert [record.value for record in subscriber._pop_fetcher._windows[0].records] == [b"%d" % i for i in range(1, 10)]
 
 
+@pytest.mark.slow
 def test_follower_and_later_reader_get_the_same_records_of_every_form(store: jjq.Store) -> None:
     topic = store.create_topic("forms", sync="none", segment_rows=40)
     live = store.create_subscriber("forms")
@@ -393,6 +394,7 @@ def _in_a_fork(work: object, *arguments: object) -> object:
         mine.close()
 
 
+@pytest.mark.slow
 def test_forked_child_keeps_popping_and_the_parent_keeps_polling(store: jjq.Store, topic: jjq.Topic) -> None:
     subscriber = store.create_subscriber("t", "s")
     assert subscriber.poll(2)[0].value == b"0"
@@ -409,6 +411,7 @@ def test_forked_child_keeps_popping_and_the_parent_keeps_polling(store: jjq.Stor
     assert _in_a_fork(lambda: [record.value for record in store.subscriber("s").poll(2)]) == [b"3", b"4"]
 
 
+@pytest.mark.slow
 def test_a_fork_while_another_thread_waits_leaves_the_child_free(store: jjq.Store, topic: jjq.Topic) -> None:
     subscriber = store.create_subscriber("t", "s", start="latest")
     waiter = threading.Thread(target=lambda: subscriber.pop(timeout=None))

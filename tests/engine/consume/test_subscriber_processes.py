@@ -23,6 +23,7 @@ def produce(path: Path, producer: int, count: int) -> None:
             topic.push(b"%d:%d" % (producer, i), partition=(producer + i) % PARTITIONS)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("method", METHODS)
 def test_processes_that_pop_while_others_push_share_the_records_and_lose_none(tmp_path: Path, method: str) -> None:
     context: Any = multiprocessing.get_context(method)
@@ -65,9 +66,9 @@ def wait_for_one(path: Path, how: str, ready: Connection, result: Connection) ->
             result.send(error)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("how", ["pop", "iteration"])
 @pytest.mark.parametrize("end", ["push", "delete topic", "delete subscriber"])
-@pytest.mark.sampled(3)
 def test_wait_in_another_process_ends_on_a_record_or_an_error(tmp_path: Path, how: str, end: str) -> None:
     context = multiprocessing.get_context("spawn")
     with jjq.open(tmp_path / "store") as store:

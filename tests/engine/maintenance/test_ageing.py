@@ -69,6 +69,7 @@ def test_unusable_catalog_backup_is_replaced(store, fault):
         assert copy.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
 
 
+@pytest.mark.slow
 def test_repair_uses_a_catalog_backup_whose_update_was_killed(store):
     store.topic("t").push_many([b"read", b"unread"])
     store.create_subscriber("t", "s").pop()

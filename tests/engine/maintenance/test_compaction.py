@@ -91,6 +91,7 @@ def merged(segments: list[Segment], run: SegmentRun) -> list[Segment]:
     return [*segments[:first], output, *segments[first + len(run.inputs) :]]
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.sampled_from(["arrow", "arrows"]), st.integers(1, 40)), max_size=400), st.integers(1, 30))
 def test_rewrites_per_record_grow_logarithmically_with_the_file_count(files: list[tuple[str, int]], turns: int) -> None:
     segments: list[Segment] = []

@@ -49,6 +49,7 @@ def test_a_failing_snapshot_backs_off_and_stays_in_the_report(store, monkeypatch
     assert store.maintain().snapshots == 1
 
 
+@pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize(
     ("owner", "method", "number"),
     [

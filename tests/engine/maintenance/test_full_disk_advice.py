@@ -59,6 +59,8 @@ REMEDIES = {
 }
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("remedy", REMEDIES)
 def test_removing_records_makes_room(store, remedy):
     fill_topic(store, partitions=2)
@@ -66,6 +68,8 @@ def test_removing_records_makes_room(store, remedy):
     assert_has_room(store)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("remedy", REMEDIES)
 def test_remedy_works_at_once_after_a_slow_attempt_to_reclaim(store, remedy, monkeypatch):
     topic = fill_topic(store, partitions=2)
@@ -100,6 +104,7 @@ def test_writer_reclaims_again_if_another_takes_the_freed_space(store, memory_di
     assert_has_room(store)
 
 
+@pytest.mark.slow
 def test_compressing_a_topic_makes_room(store):
     topic = store.create_topic("t", segment_bytes=SEGMENT_BYTES, compression=None)
     count = fill(lambda _: topic.push_many(repetitive(100)))
@@ -109,6 +114,7 @@ def test_compressing_a_topic_makes_room(store):
     assert values(topic) == repetitive(100) * count
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("offset", [2, 8], ids=["first segment", "later segment"])
 def test_trim_makes_room_although_its_copies_exceed_the_margin(store, offset):
     topic = fill_topic(store, partitions=8)
@@ -138,6 +144,7 @@ def read_rows(table):
     return {row["id"]: row["data"] for row in table.table().to_pylist()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("partitions", "key_of"),
     [(8, lambda number: number % 24), (1, lambda number: number // 5)],
@@ -158,6 +165,7 @@ def test_history_makes_room(store, partitions, key_of):
     assert read_rows(table) == expected
 
 
+@pytest.mark.slow
 def test_history_gives_the_space_of_a_cache_to_the_base(store):
     table = create_table(store, compression=None)  # so that the cache is a full snapshot
     for seed in range(3):
@@ -181,6 +189,7 @@ def test_cache_does_not_take_the_margin(store, memory_disk):
     assert table.table_snapshots() == []
 
 
+@pytest.mark.slow
 def test_rejected_job_does_not_keep_the_disk_full(store):
     topic = store.create_topic(
         "jobs", segment_bytes=SEGMENT_BYTES, compression=None, retention_segments=1, retention_waits=True
@@ -194,6 +203,7 @@ def test_rejected_job_does_not_keep_the_disk_full(store):
     assert_has_room(store)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", [{"retention_bytes": 3 << 20}, {"retention_segments": 1}], ids=["bytes", "segments"])
 def test_active_segments_are_sealed_without_losing_records(store, limit):
     topic = store.create_topic("t", partitions=4, **limit)

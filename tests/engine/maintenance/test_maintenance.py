@@ -104,6 +104,7 @@ def test_second_run_finds_nothing_to_do(store: jjq.Store) -> None:
     assert [each.id for each in topic.segments()] == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("compression", "batch_bytes"), [(None, SEALED_BATCH_BYTES), ("zstd", 1 << 20)])
 def test_messages_are_split_or_joined_into_batches_of_a_few_mebibytes(store, compression, batch_bytes) -> None:
     topic = store.create_topic("t", segment_bytes=32 << 20, compression=compression)
@@ -247,6 +248,7 @@ def test_read_only_store_is_not_maintained(store: jjq.Store) -> None:
         reader.maintain()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("compression", [None, "lz4", "zstd"])
 @pytest.mark.slow
 def test_compaction_of_small_shrinking_segments_terminates(store: jjq.Store, compression: str) -> None:
@@ -382,6 +384,7 @@ def test_a_topic_deleted_by_a_process_that_died_at_once_is_marked_as_deleted(
     assert json.loads((topic.directory(0).parent / "topic.json").read_text())["deleted"]
 
 
+@pytest.mark.slow
 def test_deletion_and_maintenance_take_turns_to_mark_a_topic(store: jjq.Store, monkeypatch: pytest.MonkeyPatch) -> None:
     topic = store.create_topic("t")
     real_replace = files.replace
@@ -400,6 +403,7 @@ def test_deletion_and_maintenance_take_turns_to_mark_a_topic(store: jjq.Store, m
     assert json.loads((topic.directory(0).parent / "topic.json").read_text())["deleted"]
 
 
+@pytest.mark.slow
 def test_removal_of_a_topic_waits_for_its_deletion(store: jjq.Store, monkeypatch: pytest.MonkeyPatch) -> None:
     directory = store.create_topic("t").directory(0).parent
     real_write = files.write_small

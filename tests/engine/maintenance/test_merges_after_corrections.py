@@ -12,6 +12,8 @@ from tests.support.kept_segments import ROWS, add_segment, contents, day
 from tests.support.stored_files import KINDS, file_sizes, location, settings_for  # noqa: F401
 from tests.support.stores import assert_intact
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def store(location):  # noqa: F811
@@ -24,6 +26,7 @@ def segments_of_replaced_topics(store):
     return [segment for row in rows for segment in store.context.catalog.segments(row.id, 0)[1]]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", KINDS)
 def test_only_the_current_topic_is_merged(store, kind):
     topic = store.create_topic("t", schema=day(0).schema, **settings_for(kind))
@@ -43,6 +46,7 @@ def test_only_the_current_topic_is_merged(store, kind):
     assert_intact(store)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("restores", [False, True], ids=["delete", "restore"])
 def test_a_correction_causes_no_merge_of_merged_files(store, kind, restores):
@@ -60,6 +64,7 @@ def test_a_correction_causes_no_merge_of_merged_files(store, kind, restores):
     assert maintain(store).bytes_written == 0
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_replaced_topic_is_still_sealed(store, kind):
     topic = store.create_topic("t", schema=day(0).schema, **settings_for(kind))
@@ -71,6 +76,7 @@ def test_a_replaced_topic_is_still_sealed(store, kind):
     assert [segment.kind for segment in segments_of_replaced_topics(store)] == ["arrow"] * 10
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("kind", ["local"])
 def test_a_replaced_topic_is_not_compressed(store, kind):
     store.create_topic("t", schema={"day": int}, compression=None, segment_bytes=200_000)
@@ -100,6 +106,7 @@ def count_files(store):
     return len([segment for segment in store.topic("t").segments() if segment.rows])
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_correction_adds_only_its_changed_segment_after_maintenance(store, kind):
     load_large_days(store, kind, 12)
@@ -111,6 +118,7 @@ def test_a_correction_adds_only_its_changed_segment_after_maintenance(store, kin
     assert_intact(store)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("kind", KINDS)
 def test_segments_added_after_a_correction_are_merged(store, kind):
     load_large_days(store, kind, 4)
@@ -121,6 +129,7 @@ def test_segments_added_after_a_correction_are_merged(store, kind):
     assert (report.compacted, report.compacted_into) == (8, 1)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_segments_of_a_whole_overwrite_are_merged(store, kind):
     load_large_days(store, kind, 1)
@@ -139,6 +148,7 @@ def test_a_revert_stays_shared_with_its_original(store, kind):
     assert count_files(store) == 9
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("kind", KINDS)
 def test_merging_resumes_without_a_write_when_the_replaced_topic_is_gone(store, kind):
     load_large_days(store, kind, 9)
@@ -165,7 +175,7 @@ def test_optimize_merges_shared_segments(store, kind):
     assert count_files(store) == 1
 
 
-@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", KINDS)
 def test_frequent_corrections_leave_a_bounded_number_of_files(store, kind):
     load_large_days(store, kind, 0)

@@ -50,6 +50,7 @@ def test_a_replaced_base_stays_as_long_as_the_records_below_the_new_one(store):
     assert (base.exists(), dropped.exists()) == (False, False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("trims", [[5], [5, 70], [160]], ids=str)
 def test_a_read_outlasts_a_merge_and_a_trim_for_the_grace_period(store, trims):
     topic = store.create_topic("t")
@@ -71,6 +72,7 @@ def test_a_read_outlasts_a_merge_and_a_trim_for_the_grace_period(store, trims):
         late_read.read_all()
 
 
+@pytest.mark.slow
 def test_a_read_after_a_redaction_and_a_trim_gets_no_redacted_value(store, short_recheck):
     topic = store.create_topic("t", schema={"id": int, "email": str})
     for number in range(8):
@@ -93,6 +95,7 @@ def test_a_long_run_deletes_files_as_it_goes(store, monkeypatch):
     assert not rolled.exists()
 
 
+@pytest.mark.slow
 def test_a_repeated_commit_of_a_deleted_file_is_not_told_to_write_again(store):
     topic = store.create_topic("t")
     commits = [commit(store, "t", value=RECORDS) for _ in range(8)]
@@ -106,6 +109,7 @@ def test_a_repeated_commit_of_a_deleted_file_is_not_told_to_write_again(store):
     assert store.context.catalog.garbage() == []
 
 
+@pytest.mark.slow
 def test_a_backup_continues_when_its_files_are_deleted(store, tmp_path):
     topic = store.create_topic("t")
     for _ in range(3):
@@ -130,6 +134,7 @@ class KeepsOnlyNames(Chance):
         return True
 
 
+@pytest.mark.slow
 @pytest.mark.crash
 def test_a_power_cut_after_any_deletion_loses_nothing(tmp_path):
     path = tmp_path / "recorded" / "store"

@@ -46,6 +46,8 @@ WRITERS = {
 }
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("writer", WRITERS)
 def test_a_write_is_refused_only_until_something_is_obsolete(store, limit, writer):
     topic = store.create_topic("t", partitions=2)
@@ -62,6 +64,7 @@ def test_a_write_is_refused_only_until_something_is_obsolete(store, limit, write
     assert values(topic) != []
 
 
+@pytest.mark.slow
 def test_a_limited_topic_never_fills_the_disk(store, limit):
     topic = store.create_topic("t", retention_segments=3, segment_bytes=100_000)
     limit(700_000)
@@ -81,6 +84,7 @@ def test_records_that_a_consumer_awaits_are_kept(store, limit):
     assert values(topic) == [CHUNK] * 4
 
 
+@pytest.mark.slow
 def test_rolled_segments_are_compressed_to_make_room(store, limit):
     topic = store.create_topic("t", segment_bytes=100_000)
     limit(500_000)
@@ -122,6 +126,7 @@ def fill(path):
             file.write(bytes(1024))
 
 
+@pytest.mark.slow
 def test_consumers_and_deletion_work_after_another_program_fills_the_disk(small_disk):
     with jjq.open(small_disk / "store", maintenance=False) as first:
         first.create_topic("old").push_many(noise(1000))

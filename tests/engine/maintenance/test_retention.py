@@ -259,6 +259,7 @@ def go_on(subscriber: jjq.Subscriber, loss: jjq.DataLoss) -> int:
         target = subscriber.topic.offsets()[0].start
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("waits", [True, False])
 def test_a_live_subscriber_is_never_skipped_silently(store: jjq.Store, waits: bool) -> None:

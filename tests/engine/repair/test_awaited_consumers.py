@@ -7,6 +7,7 @@ from jjq import recovery
 from jjq.directory import layout
 
 
+@pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize("has_backup", [False, True])
 @pytest.mark.parametrize("waits", [True, ["billing"]])
 def test_a_rebuilt_catalog_keeps_awaited_records(tmp_path, waits, has_backup):

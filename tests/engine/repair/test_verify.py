@@ -57,6 +57,7 @@ def the_only_problem(store: jjq.Store | Path, code: str) -> Any:
     return problem
 
 
+@pytest.mark.slow
 def test_intact_store_is_counted_and_has_no_problems(store: jjq.Store) -> None:
     fill(store)
     report = assert_intact(store)
@@ -128,6 +129,7 @@ def segment(store: jjq.Store, state: str) -> jjq.SegmentInfo:
     return next(each for each in store.topic("plain").segments(0) if each.state == state)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("state", ["sealed", "rolled", "active"])
 @pytest.mark.slow
 def test_flipped_bit_anywhere_in_a_file_is_found_and_located(store: jjq.Store, state: str) -> None:
@@ -144,6 +146,7 @@ def test_flipped_bit_anywhere_in_a_file_is_found_and_located(store: jjq.Store, s
     assert_intact(store)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("suffix", [".arrow", ".arrows", ".index"])
 @pytest.mark.slow
 def test_every_flipped_bit_of_a_segment_is_found(store: jjq.Store, suffix: str) -> None:
@@ -164,6 +167,7 @@ def test_every_flipped_bit_of_a_segment_is_found(store: jjq.Store, suffix: str) 
         flip(path, position, position % 8)
 
 
+@pytest.mark.slow
 def test_every_flipped_bit_of_an_active_file_is_found(store: jjq.Store) -> None:
     topic = store.create_topic("t")
     topic.push(b"one")
@@ -179,6 +183,7 @@ def test_every_flipped_bit_of_an_active_file_is_found(store: jjq.Store) -> None:
     assert check_active(directory, topic.id, row, facts, store.boot_id).offset == 3
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("state", ["sealed", "rolled", "active"])
 @pytest.mark.slow
 def test_truncated_file_is_found(store: jjq.Store, state: str) -> None:
@@ -238,6 +243,7 @@ TAMPERED = {
 }
 
 
+@pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize("statement", TAMPERED.values(), ids=TAMPERED)
 def test_a_row_that_does_not_fit_its_file_is_found(store: jjq.Store, statement: str) -> None:
     fill(store)
@@ -261,6 +267,7 @@ BROKEN_CHAINS: dict[str, tuple[str, str]] = {
 }  # fmt: skip
 
 
+@pytest.mark.sampled(4, fast=1)
 @pytest.mark.parametrize(("code", "statement"), BROKEN_CHAINS.values(), ids=BROKEN_CHAINS)
 def test_a_catalog_that_contradicts_itself_is_found(store: jjq.Store, code: str, statement: str) -> None:
     fill(store)
@@ -290,6 +297,7 @@ def empty_catalog(store: Path) -> None:
     (store / "catalog.db").write_bytes(b"")
 
 
+@pytest.mark.sampled(fast=2)
 @pytest.mark.parametrize(
     "damage", [damage_catalog, cut_catalog, empty_catalog, lambda store: (store / "catalog.db").unlink()]
 )

@@ -19,6 +19,7 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "store"
 
 
+@pytest.mark.slow
 def test_pieces_are_joined_or_split_into_batches_of_a_few_mebibytes(path: Path) -> None:
     small = pa.table({"value": [os.urandom(1000)] * 900})
     large = pa.table({"value": [os.urandom(1000)] * 13_000})
@@ -37,6 +38,7 @@ def test_pieces_are_joined_or_split_into_batches_of_a_few_mebibytes(path: Path) 
     assert len(sizes) <= 7, sizes  # 23 MB in all: four small pieces per batch, and three batches for the large one
 
 
+@pytest.mark.slow
 def test_slices_of_a_large_table_are_batched_by_their_own_size(path: Path) -> None:
     large = pa.table({"value": [os.urandom(1000)] * 40_000})
     with jjq.open(path) as store:
@@ -51,6 +53,7 @@ def test_slices_of_a_large_table_are_batched_by_their_own_size(path: Path) -> No
         assert len(reader) <= 3  # 10 MB in all, regardless of the size of the sliced table
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("failing", ["create", "pwrite", "pwrite_all", "datasync"])
 @pytest.mark.slow
 def test_stage_that_fails_at_any_write_leaves_no_file(

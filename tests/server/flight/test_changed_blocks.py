@@ -98,6 +98,7 @@ def test_invalid_blocks_are_refused_and_a_resent_block_is_stored_once(store):
             ask("add_changed_blocks", topic_id=draft.id, blocks=[BLOCK])
 
 
+@pytest.mark.slow
 def test_bitmaps_larger_than_a_request_are_split(store):
     store.create_topic("t", schema={"is_bad": bool}, sync="none")
     draw = random.Random(1)

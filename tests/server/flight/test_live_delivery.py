@@ -112,6 +112,7 @@ def poll(subscriber, most=500, **limits):
     return [record.value["n"] for record in subscriber.poll(most, WAIT_S, **limits)]
 
 
+@pytest.mark.slow
 @directory_only
 def test_a_live_row_needs_no_query_read_arrow_or_call(remote, topic, monkeypatch):
     monkeypatch.setattr(notification, "_SAFETY_POLL_S", 600.0)
@@ -166,6 +167,8 @@ def test_consumers_share_one_stream_for_their_frequent_requests(remote, topic, s
     assert (subscriber.positions(), channel.counts().in_flight) == ({0: 4, 1: 1}, 1)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("seed", range(4))
 def test_live_rows_equal_stored_rows(location, local, remote, other, seed):
     chance = random.Random(seed)
@@ -183,6 +186,8 @@ def test_live_rows_equal_stored_rows(location, local, remote, other, seed):
     assert repr(found) == repr(other.create_subscriber("g", start=1).poll())
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed", range(3))
 def test_random_calls_give_the_same_results_as_in_an_embedded_store(local, remote, other, seed):
     chance, stores = random.Random(seed), (local, remote)
@@ -211,6 +216,7 @@ def test_an_empty_poll_has_seen_all_earlier_pushes(subscriber, other):
         assert [record.value for record in subscriber.poll(timeout=timeout)] == [{"n": number}]
 
 
+@pytest.mark.sampled(1)
 def test_a_slow_consumer_catches_up_and_becomes_live_again(local, topic, subscriber):
     push(topic, 0)
     assert poll(subscriber) == [0]
@@ -244,12 +250,15 @@ def test_trimmed_records_are_not_delivered(topic, subscriber, other):
         poll(subscriber)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 def test_redacted_values_are_not_delivered(topic, subscriber, other):
     push(topic, 1, 2)
     assert other.redact("t", "n = 1") == 1
     assert poll(subscriber) == [None, 2]
 
 
+@pytest.mark.sampled(1)
 def test_new_columns_and_partitions_are_delivered(subscriber, other):
     other.alter_topic("t", add_columns=pa.schema({"s": pa.string()})).push({"n": 1, "s": "x"})
     assert [record.value for record in subscriber.poll(timeout=WAIT_S)] == [{"n": 1, "s": "x"}]
@@ -259,6 +268,8 @@ def test_new_columns_and_partitions_are_delivered(subscriber, other):
     live(subscriber)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("end", "error"),
     [
@@ -322,6 +333,7 @@ def test_a_poll_times_out_when_the_broker_is_silent(server, topic, monkeypatch):
         network.flow()
 
 
+@pytest.mark.slow
 @directory_only
 def test_an_idle_stream_is_closed(subscriber, remote, monkeypatch):
     monkeypatch.setattr(consumer_streams, "_IDLE_S", 0.01)

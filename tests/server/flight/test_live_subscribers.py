@@ -88,6 +88,8 @@ def test_a_record_is_read_and_encoded_once(crowd):
     assert (first.positions(), second.positions()) == ({0: 3, 1: 2}, {0: 1, 1: 1})
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 def test_each_call_keeps_its_limits_and_gets_every_record_in_order(crowd):
     calls = [
         (lambda each: each.poll(500, None), 500),
@@ -126,6 +128,8 @@ def test_close_delete_and_seek_affect_only_their_subscriber(crowd):
     assert values(others) == [[{"n": 1}]] * 3
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 def test_topic_changes_reach_every_waiter(crowd):
     futures = crowd.wait()
     crowd.store.alter_topic("t", partitions=3).push({"n": 1}, partition=2)
@@ -138,6 +142,7 @@ def test_topic_changes_reach_every_waiter(crowd):
     assert all(isinstance(each.exception(WAIT_S), jjq.TopicDeleted) for each in futures)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 def test_a_timeout_ends_the_read_and_loses_nothing(crowd):
     subscriber = crowd.subscribers[0]

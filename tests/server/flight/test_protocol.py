@@ -272,6 +272,7 @@ def test_arbitrary_reads_are_planned_or_refused(front: RunningServer, command: d
     assert error is None or code_of(error) != "error"
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("action", "args", "said"),
     [
@@ -348,6 +349,7 @@ def test_a_ticket_cannot_name_a_file_or_a_topic_that_is_gone(front: RunningServe
 # --- stopping --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_stopping_broker_notifies_waiting_clients_and_disconnects_silent_ones(front: RunningServer) -> None:
     front.store.create_topic("t")
     table = pa.table({"value": [b"a"]})
@@ -377,6 +379,7 @@ def test_stopping_broker_notifies_waiting_clients_and_disconnects_silent_ones(fr
         writer.close()
 
 
+@pytest.mark.slow
 def test_broker_that_disconnects_clients_keeps_no_store_file_open(tmp_path: Path) -> None:
     """Otherwise its locks would be held until the process exits."""
     made = RunningServer(tmp_path / "store")

@@ -63,6 +63,7 @@ def test_a_locked_topic_does_not_block_the_writers_of_others(store, client):
     assert numbers(store, "b") == [0, 1] * 2
 
 
+@pytest.mark.slow
 def test_a_deleted_or_grown_topic_does_not_affect_the_others(store, client):
     with client.producer(linger_ms=60_000) as producer:
         deleted, grown, same = (producer.push(name, {"n": 1}, key="key") for name in NAMES)
@@ -87,6 +88,7 @@ def test_each_topic_needs_its_own_permission(store, tmp_path):
     assert [numbers(store, name) for name in NAMES] == [[], [1, 1], []]
 
 
+@pytest.mark.slow
 @linux
 def test_a_resent_message_writes_only_the_missing_parts(store, client, monkeypatch):
     send, once = AppendStreams._send, FlightSessions.run_once
@@ -107,6 +109,7 @@ def test_a_resent_message_writes_only_the_missing_parts(store, client, monkeypat
     assert [numbers(store, name) for name in NAMES] == [[0, 1] * 2] * 3
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["directory", "shared"])
 def test_a_message_that_is_resent_after_a_correction_is_written_once(request, tmp_path, monkeypatch, kind):
@@ -146,6 +149,7 @@ def test_an_old_handle_does_not_round_a_widened_float(store, client):
     assert numbers(store, "floats")[1:] == [0.2, 0.1, 0.3, 0.1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 100])
 def test_a_push_follows_another_process_switching_to_producer_timestamps(store, client, count):
     store.create_topic("source")

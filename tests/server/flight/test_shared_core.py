@@ -88,6 +88,8 @@ print(policies[-1])
 CALLS = {"sched_setscheduler": 144, "sched_getscheduler": 145, "sched_setaffinity": 203, "reboot": 169}
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="the numbers of system calls differ")
 @pytest.mark.parametrize(
     "forbidden", [name if name == "sched_setaffinity" else pytest.param(name, marks=pytest.mark.slow) for name in CALLS]

@@ -125,6 +125,7 @@ def test_stage_with_an_invalid_owner_is_refused(front: RunningServer, owner: Any
     assert code_of(error).startswith("invalid_")
 
 
+@pytest.mark.slow
 def test_aborted_stage_write_resumes_where_it_stopped(front: RunningServer) -> None:
     topic = front.act("create_topic", {"name": "t"})
     command = wire.encode_request(
@@ -377,6 +378,7 @@ def test_handles_of_one_client_are_bounded(front: RunningServer, monkeypatch: py
         assert channels[2].counts().depth == 0
 
 
+@pytest.mark.slow
 def test_handle_released_by_its_client_is_closed(front: RunningServer) -> None:
     with jjq.connect(f"jjq://127.0.0.1:{front.port}") as store:
         store.create_topic("t").push_many([b"a", b"b"])

@@ -39,6 +39,8 @@ OPERATIONS: dict[str, tuple[str, Operation]] = {
 GIVES = {"none": set(), "read": {"read", "any"}, "write": {"write", "any"}, "admin": {"read", "write", "admin", "any"}}
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("right", GIVES)
 def test_each_kind_of_token_has_exactly_its_permissions(tmp_path: Path, right: str) -> None:
     directory = tmp_path / "store"

@@ -7,6 +7,7 @@ import pytest
 from tests.support.http import RunningServer
 
 
+@pytest.mark.sampled(fast=2)
 @pytest.mark.parametrize(
     ("path", "body", "field", "value"),
     [

@@ -13,6 +13,8 @@ from tests.support.dated_rows import create_backdated, day
 from tests.support.http import HttpServerFactory, RunningServer
 from tests.support.stores import roll
 
+pytestmark = pytest.mark.slow
+
 
 def pages(server: RunningServer, **query: object) -> list[list[int]]:
     found = []
@@ -59,6 +61,7 @@ def test_lost_records_are_skipped(serve: HttpServerFactory, tmp_path: Path) -> N
     assert pages(server, order="oldest") == [[0, 1, 2, 1000, 1001]]
 
 
+@pytest.mark.core
 def test_the_byte_limit_ends_a_page(front: RunningServer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(browsing, "RESPONSE_BYTES", 1500)
     front.store.create_topic("t").push_many([str(number).zfill(1000) for number in range(3)])
@@ -71,6 +74,7 @@ def test_invalid_queries_are_rejected(front: RunningServer, query: str) -> None:
     assert front.code("GET", f"/api/topics/t/browse?{query}")[0] == 400
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("size", [1, 100])
 @pytest.mark.parametrize(
     ("route", "options", "expected"),

@@ -32,6 +32,7 @@ def refusal(front, **query):
     return response.status_code, response.json()["code"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["feed_cursor", "page_cursor", "time", "version"])
 def test_feed_crosses_corrections_and_gives_the_next_cursor(front, topic, form):
     version = topic.versions(1)[0]
@@ -50,6 +51,7 @@ def test_feed_crosses_corrections_and_gives_the_next_cursor(front, topic, form):
     assert poll(front, start=cursor) == ([], cursor)
 
 
+@pytest.mark.slow
 def test_response_that_ends_in_a_replaced_topic_is_continued_by_its_cursor(front, topic):
     _, first_cursor = poll(front)
     front.store.delete_rows("t", "n = 1")
@@ -68,6 +70,7 @@ def test_cursor_passes_the_rows_that_a_filter_leaves_out(front, topic):
     assert poll(front, start=cursor)[0] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("by_partition", [False, True])
 def test_replica_that_polls_equals_the_table(front, by_partition):
     choices = random.Random(7)
@@ -90,6 +93,7 @@ def test_replica_that_polls_equals_the_table(front, by_partition):
         assert replica == Counter(store.topic("t").read().read_all()["n"].to_pylist())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keeps_versions", [True, False])
 def test_cursor_in_a_replaced_topic_that_is_gone_is_a_loss(front, topic, keeps_versions):
     _, cursor = poll(front)
@@ -112,6 +116,7 @@ def test_cursor_from_before_an_added_key_is_a_loss(front, topic):
     assert refusal(front, start=cursor) == (410, "data_loss")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", [None, "n"])
 def test_emptying_stops_earlier_cursors_but_not_later_ones(front, key):
     topic = front.store.create_topic("t", schema={"n": int}, key=key, sync="none")
@@ -127,6 +132,7 @@ def test_emptying_stops_earlier_cursors_but_not_later_ones(front, key):
     assert poll(front, start=front.json("GET", PATH)["next"])[0] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_corrected", [False, True])
 def test_cursor_of_a_deleted_topic_is_refused(front, topic, is_corrected):
     _, cursor = poll(front)
@@ -143,6 +149,7 @@ def test_feed_cursor_also_starts_a_page_of_records(front, topic):
     assert [record["value"] for record in front.json("GET", PATH, params={"start": cursor})["records"]] == [{"n": 3}]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "query",
     [

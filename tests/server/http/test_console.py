@@ -35,6 +35,7 @@ __all__ = ["browser", "chromium", "console", "store"]
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 
+@pytest.mark.exhaustive
 def test_overview_updates_and_keeps_the_focus(console: Console, store: jjq.Store) -> None:
     console.open()
     console.expect("#lag .legend", ["Subscribers 110", "Channels 59", "Groups 0", "Pipes 0", "Jobs 0"])
@@ -53,6 +54,7 @@ def test_overview_updates_and_keeps_the_focus(console: Console, store: jjq.Store
     console.expect("#topics a", ["orders.workers.dead"])
 
 
+@pytest.mark.exhaustive
 def test_overview_shows_the_kafka_address_and_group_members(tmp_path: Path, browser: Browser) -> None:
     with kafka_serving(tmp_path / "kafka", http=True, http_port=0) as broker:
         broker.store.create_topic("t").push(b"a")
@@ -135,6 +137,7 @@ def test_tab_order_reaches_records_and_dialogs_return_the_focus(console: Console
     console.expect(":focus", ["0"])
 
 
+@pytest.mark.exhaustive
 def test_live_tail_keeps_the_newest_records_of_its_partition(console: Console, store: jjq.Store) -> None:
     topic = store.create_topic("busy", partitions=2)
     console.open("topic/busy")
@@ -182,6 +185,7 @@ def test_long_numbers_are_pushed_and_shown_exactly(console: Console, store: jjq.
     console.expect("#records .value", cells)
 
 
+@pytest.mark.exhaustive
 def test_a_large_record_is_shortened(console: Console, store: jjq.Store) -> None:
     value = str(2**63) + '"' * 6_000_000
     store.create_topic("large").push(value)
@@ -269,6 +273,7 @@ def test_login_limited_token_and_logout(serve: HttpServerFactory, browser: Brows
     console.see("#login", "Token")
 
 
+@pytest.mark.exhaustive
 def test_seven_tabs_follow_a_topic(console: Console, store: jjq.Store) -> None:
     topic = store.create_topic("news")
     with contextlib.ExitStack() as tabs:
@@ -293,6 +298,7 @@ def test_the_status_reports_a_broker_that_does_not_answer(console: Console) -> N
     console.see("#status", "Live")
 
 
+@pytest.mark.exhaustive
 def test_json_values_are_shown_as_a_tree(console: Console, store: jjq.Store) -> None:
     text = f'{{"2": 1.10, "1": {json.dumps(MARKUP)}, "1": [], "": {{"b": [{10**20 + 1}, {{"deep": null}}]}}}}'
     store.create_topic("json").push_many([text, "{not JSON}", json.dumps(list(range(150)))])
@@ -350,6 +356,7 @@ def test_a_push_with_headers(console: Console, store: jjq.Store) -> None:
     assert list(record.headers) == [("__proto__", b"1"), ("trace", "é".encode())]
 
 
+@pytest.mark.exhaustive
 def test_a_long_topic_list_says_that_it_continues(console: Console, store: jjq.Store) -> None:
     for number in range(10):
         store.create_topic(f"t{number}")
@@ -386,6 +393,7 @@ def test_another_origin_follows_a_stream_with_a_ticket(
         browser.devtools("Page.setBypassCSP", enabled=False)
 
 
+@pytest.mark.exhaustive
 def test_shared_store(shared: Shared, browser: Browser) -> None:
     store = fill(shared.open())
     store.create_topic("large").push(LARGE)
@@ -429,6 +437,7 @@ def test_event_source_receives_events(front: RunningServer, browser: Browser) ->
     assert browser.until("return got.length === 2 && got[1]") == [last, "three"]
 
 
+@pytest.mark.exhaustive
 def test_a_key_is_looked_up_and_deleted_with_its_sequence(console: Console, store: jjq.Store) -> None:
     console.open()
     console.type("New topic…", "Enter", "users")
@@ -483,6 +492,7 @@ def test_keyed_topic_is_created_read_as_a_table_and_changed(console: Console, st
     console.expect_column("Nullable", ["no", "yes", "no"])
 
 
+@pytest.mark.exhaustive
 def test_delete_and_link_are_visible_in_a_wide_topic(console: Console, store: jjq.Store) -> None:
     names = [f"column_number_{number}" for number in range(20)]
     users = store.create_topic("users", schema={"id": int, **dict.fromkeys(names, str)}, key="id")
@@ -500,6 +510,7 @@ def test_delete_and_link_are_visible_in_a_wide_topic(console: Console, store: jj
     console.expect_column("Value", ["a", "null", "Delete null"])
 
 
+@pytest.mark.exhaustive
 def test_keyed_topics_are_marked_and_other_topics_are_filtered(console: Console, store: jjq.Store) -> None:
     store.create_topic("accounts", schema={"id": int}, key="id")
     store.create_topic("events", schema={"n": int}).push_many([{"n": n} for n in range(70)], keys=["a"] * 70)

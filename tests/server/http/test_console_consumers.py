@@ -106,6 +106,7 @@ def test_subscriber_seek_empty_and_delete(console: Console, store: jjq.Store) ->
     assert store.subscribers() == []
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("opener", ["Seek subscriber billing", "Reset group g"])
 def test_time_of_day_is_refused_and_both_remedies_work(console: Console, store: jjq.Store, opener: str) -> None:
     store.reset_group("g", {0: 10, 1: 0}, topic="orders", create=True)
@@ -191,6 +192,7 @@ def test_reset_of_several_topics_goes_to_the_positions_that_it_showed(console: C
     assert group_positions(store) == [60, 60, 1]
 
 
+@pytest.mark.exhaustive
 def test_only_allowed_actions_are_offered(log_in: LogIn, locked_store: jjq.Store) -> None:
     locked_store.create_topic("inbox")
     console = log_in(read=("orders",), write=("inbox",))

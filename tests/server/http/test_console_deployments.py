@@ -36,6 +36,7 @@ def store_and_token(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[
         assert_intact(store)
 
 
+@pytest.mark.exhaustive
 def test_operator_works_over_tls(
     store_and_token: tuple[jjq.Store, str, str], certificates: Certificates, browser: Browser
 ) -> None:

@@ -79,6 +79,7 @@ def test_flow_joins_topics_and_an_operator_retires_a_stalled_job(front, browser)
     console.expect("#panel th:nth-child(-n+3)", ["Partition", "Offset", "nint64"])
 
 
+@pytest.mark.exhaustive
 def test_problem_stands_out_among_200_topics_and_any_other_can_be_found(front, browser):
     store = front.store
     with backdated():
@@ -107,6 +108,7 @@ def test_problem_stands_out_among_200_topics_and_any_other_can_be_found(front, b
     console.expect(NAMES, ["hub", "stalled", "waiting"])
 
 
+@pytest.mark.exhaustive
 def test_stalled_consumers_are_problems_and_pipes_stay_before_healthy_ones(front, browser):
     store = front.store
     with backdated(600):
@@ -126,6 +128,7 @@ def test_stalled_consumers_are_problems_and_pipes_stay_before_healthy_ones(front
     console.expect(NAMES, ["emails", "mailer", "audit"])
 
 
+@pytest.mark.exhaustive
 def test_similar_names_get_labels_that_show_their_difference(front, browser):
     words = list(itertools.product(["orders", "refunds"], ["east", "west"]))
     for entity, region in words:

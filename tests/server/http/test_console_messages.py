@@ -39,6 +39,7 @@ def test_invalid_setting_is_reported_with_its_value_and_limit(console: Console) 
     assert set("$`{").isdisjoint(message)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("value", ["null", "[1]", "7", '"text"'])
 def test_value_that_is_no_row_is_reported_in_terms_of_json(console: Console, store: jjq.Store, value: str) -> None:
     store.create_topic("t", schema={"id": int})

@@ -75,6 +75,7 @@ def test_live_tail_lists_a_record_with_an_odd_time_above_its_predecessor(console
     console.expect_column("Value", [*orders(29, 16, -1), *orders(15, 13, -1), *orders(16, 17), *orders(13, -1, -1)])
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "shifts_s",
     [(0, -600), (-3600, -600, 0, -600), (0, 3600), (0, -300, 0, -300), (30, 0, 0, 0)],
@@ -89,6 +90,7 @@ def test_live_tail_shows_a_new_record_at_the_top_whatever_its_clock(console, sto
         console.expect_column("Value", orders(number, -1, -1))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("followed_count", [3, 480])
 def test_load_more_continues_below_a_stopped_live_tail(console: Console, store: jjq.Store, followed_count: int) -> None:
     topic = store.create_topic("t")

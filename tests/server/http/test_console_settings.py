@@ -36,6 +36,7 @@ def test_settings_use_human_units_and_send_only_changes(console: Console, store:
     assert store.topic("orders").describe()["config"] == expected | {"retention_us": None}
 
 
+@pytest.mark.exhaustive
 def test_keyed_topic_offers_a_retention_only_if_it_has_one(console: Console, store: jjq.Store) -> None:
     store.create_topic("people", schema={"id": int}, key="id")
     console.open("topic/people/settings")

@@ -51,6 +51,7 @@ def test_storage_includes_replaced_topics(console: Console, store: jjq.Store) ->
     console.see("#totals div", f"Local storage{(replaced + current) / 1024:.1f} KiB")
 
 
+@pytest.mark.exhaustive
 def test_commands_work_for_a_topic_whose_name_looks_like_an_option(console: Console, store: jjq.Store) -> None:
     store.create_topic("-t", schema={"id": int}).push({"id": 1})
     console.open("topic/-t/versions")
@@ -68,6 +69,7 @@ def test_commands_work_for_a_topic_whose_name_looks_like_an_option(console: Cons
     assert store.topic("-t").read().read_all().to_pylist() == [{"id": 1}]
 
 
+@pytest.mark.exhaustive
 def test_an_earlier_version_downloads_the_value_that_it_shows(console: Console, store: jjq.Store, tmp_path) -> None:
     topic, value, saved = store.create_topic("t"), "\ufeffé\r\n".encode(), tmp_path / "saved" / "t-0-0.bin"
     topic.push_many([value, b"other"], keys=["a", "b"])
@@ -80,6 +82,7 @@ def test_an_earlier_version_downloads_the_value_that_it_shows(console: Console, 
     assert saved.read_bytes() == value
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("is_keyed", [True, False])
 def test_deleted_row_is_found_by_key_in_the_version_and_at_the_time_before(
     console: Console, store: jjq.Store, is_keyed: bool
@@ -107,6 +110,7 @@ def test_deleted_row_is_found_by_key_in_the_version_and_at_the_time_before(
     console.expect_column("Value", ["Bob"])
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("row", "key_text"),
     [

@@ -12,6 +12,7 @@ from tests.support.http import RunningServer
 pytestmark = pytest.mark.sampled(fast=1)
 
 
+@pytest.mark.slow
 def test_subscriber_is_created_popped_peeked_moved_and_deleted(front: RunningServer) -> None:
     front.store.create_topic("t").push_many([b"%d" % i for i in range(10)])
     made = front.json("POST", "/api/subscribers", status=201, json={"topic": "t", "name": "billing", "start": 2})
@@ -105,6 +106,7 @@ def test_in_flight_deliveries_are_limited_per_consumer(front: RunningServer) -> 
     assert len(front.json("POST", f"{path}/receive?max=10&consumer=b")["deliveries"]) == 6
 
 
+@pytest.mark.slow
 def test_redelivery_invalidates_only_the_earlier_delivery(front: RunningServer) -> None:
     front.store.create_topic("t").push(b"first")
     path = "/api/topics/t/channels/c"
@@ -218,6 +220,7 @@ def test_body_errors_name_the_invalid_field(front: RunningServer, path: str, bod
     assert said in front.json("POST", f"/api/{path}", status=400, json=body)["message"]
 
 
+@pytest.mark.slow
 def test_error_advice_names_requests_and_not_python_calls(front: RunningServer) -> None:
     bounds = {"segment_rows": 1, "retention_segments": 1}
     front.json("POST", "/api/topics", status=201, json={"name": "t", "schema": {"a": "int32"}, **bounds})
@@ -279,6 +282,7 @@ INVALID_REVIVALS = [
 ]
 
 
+@pytest.mark.slow
 def test_invalid_body_revives_no_dead_letters(front: RunningServer) -> None:
     front.store.create_topic("t").push_many(["a", "b", "c"])
     path = "/api/topics/t/channels/c/revive"

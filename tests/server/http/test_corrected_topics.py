@@ -9,6 +9,8 @@ from jjq.server.http.routes import multi_topic, push
 from jjq.system.notification import Listener
 from tests.support.interference import erase_before
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("path", ["/api/topics/t/records", "/api/records", "/api/subscribers/s/poll"])
 def test_a_cursor_past_the_removed_row_stays_valid(front, path):
@@ -86,6 +88,7 @@ def test_a_saved_offset_gets_every_later_record(front, path, change):
     assert [record["value"] for record in front.json("GET", path, params={"start": 3})["records"]] == list("def")
 
 
+@pytest.mark.core
 @pytest.mark.parametrize(("removed", "expected"), [(0, "cde"), (3, "ce")])
 def test_a_cursor_of_several_topics_continues_after_a_correction(front, removed, expected):
     front.store.create_topic("t").push_many(list("abcde"))
@@ -163,6 +166,7 @@ def test_a_poll_of_several_topics_keeps_its_position_across_two_corrections(fron
     assert [record["value"] for record in page["records"]] == ["d"]
 
 
+@pytest.mark.core
 def test_a_stream_of_several_topics_keeps_its_start_across_a_correction(front, monkeypatch):
     front.store.create_topic("t").push_many(list("abc"))
     erase_before(monkeypatch, multi_topic._MultiTopicSource, "_open_member", front.store, ["value = 'a'"])

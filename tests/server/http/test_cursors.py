@@ -92,6 +92,8 @@ def stores(request, tmp_path):
     return Databases(request.getfixturevalue("database"), request.getfixturevalue("bucket"))
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 def test_every_route_reports_reused_offsets_and_where_to_resume(stores):
     with stores.primary() as server:
         server.store.create_topic("t").push_many(labels("old", 3))
@@ -149,6 +151,7 @@ def test_every_route_reports_reused_offsets_and_where_to_resume(stores):
             assert values(server.json("GET", at(PAGES[0], event.id))["records"]) == ["new-4"]
 
 
+@pytest.mark.slow
 def test_the_event_bus_resumes_at_the_events_that_replaced_lost_ones(stores):
     with stores.primary() as server:
         server.event("t", "old")
@@ -189,6 +192,7 @@ def test_a_stream_continues_into_a_lineage_that_lost_nothing(front, path):
     assert values(front.json("GET", at(PAGES[0], after))["records"]) == ["c"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", STREAMS)
 def test_an_open_stream_ends_when_its_offsets_are_reused(front, path):
     topic = front.store.create_topic("t", segment_rows=1)
@@ -235,6 +239,8 @@ def test_cursors_round_trip():
     }
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("rest", ["0:0@0.0", "0:0,0:0@0", "0:0@", f"0:0@{'9' * 30}", "@0"])
 def test_a_malformed_cursor_is_refused(front, rest):
     topic = front.store.create_topic("t")
@@ -242,6 +248,7 @@ def test_a_malformed_cursor_is_refused(front, rest):
         assert front.code("GET", at(path, f"{topic.id[:12]}={rest}"))[0] == 400
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", [*STREAMS, "/api/events"])
 def test_only_a_relative_start_opens_with_an_event(front, path):
     front.store.create_topic("t")

@@ -121,6 +121,7 @@ def test_events_of_a_type(front: RunningServer) -> None:
         assert (end.type, json.loads(end.data)["code"]) == ("jjq-end", "damaged_segment")
 
 
+@pytest.mark.slow
 def test_lists_and_stats_name_damaged_topics_and_include_the_others(front: RunningServer) -> None:
     for name in ("bad", "good"):
         # Use another store handle, so that the server has none of their files open.

@@ -173,6 +173,7 @@ def test_following_starts_at_any_position(front: RunningServer) -> None:
         assert front.code("GET", "/api/events", params={"start": wrong})[0] == 400
 
 
+@pytest.mark.slow
 def test_last_event_id_resumes_after_it_and_overrides_the_start(front: RunningServer) -> None:
     ids = [front.event("t", b"%d" % i) for i in range(10)]
     for i in range(10):
@@ -184,6 +185,7 @@ def test_last_event_id_resumes_after_it_and_overrides_the_start(front: RunningSe
         assert events.next().id == ids[0]
 
 
+@pytest.mark.slow
 def test_last_event_id_may_have_expired(serve: HttpServerFactory) -> None:
     front = serve(events_segment_bytes=4096, events_segments=2)
     ids = [front.event("t", b"%02d" % i + b"x" * 500) for i in range(60)]
@@ -198,7 +200,7 @@ def test_last_event_id_may_have_expired(serve: HttpServerFactory) -> None:
         assert events.next().id == ids[start]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_last_event_id_may_lie_between_or_after_events(front: RunningServer, monkeypatch: pytest.MonkeyPatch) -> None:
     clock = [1_700_000_000_000_000]
     monkeypatch.setattr("jjq.directory.log.partition.now_us", lambda: clock[0])
@@ -303,6 +305,7 @@ def test_no_gaps_or_duplicates_between_history_and_live_events(front: RunningSer
         poster.join()
 
 
+@pytest.mark.slow
 def test_idle_stream_gets_heartbeats(serve: HttpServerFactory) -> None:
     front = serve(heartbeat_s=0.05)
     with front.stream("/api/events") as events:
@@ -379,6 +382,7 @@ def test_events_that_others_wrote_forge_nothing_either(front: RunningServer) -> 
 # --- when it ends ----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not platform.LINUX, reason="the limit on unsent bytes is set differently elsewhere")
 def test_kernel_holds_little_output_for_a_stalled_client(serve: HttpServerFactory) -> None:
     front = serve(buffer_bytes=64 << 10)
@@ -394,6 +398,7 @@ def test_kernel_holds_little_output_for_a_stalled_client(serve: HttpServerFactor
             sent_bytes += 20_000
 
 
+@pytest.mark.slow
 def test_stalled_client_is_disconnected_and_blocks_nobody(serve: HttpServerFactory) -> None:
     front = serve(buffer_bytes=64 << 10)
     front.event("t", b"the topic is there")

@@ -83,6 +83,8 @@ def test_upgrade_offer_waits_for_a_late_body(front: RunningServer) -> None:
     assert stored(front) == [b"hello"]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "options", [["--http2"], ["--http2", "-H", "Transfer-Encoding: chunked"], ["--http1.0"]], ids=" ".join
 )
@@ -95,7 +97,7 @@ def test_curl(serve: HttpServerFactory, options: list[str]) -> None:
     assert stored(front) == [b"hello", LARGE]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_java_http_client(serve: HttpServerFactory, tmp_path: Path) -> None:
     require("javac", "default-jdk-headless")
     front = serve(max_request_bytes=len(LARGE))
@@ -107,6 +109,8 @@ def test_java_http_client(serve: HttpServerFactory, tmp_path: Path) -> None:
     assert stored(front) == [b"hello", LARGE]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("headers", [[], [H2C]], ids=["plain", "upgrade"])
 @pytest.mark.parametrize("chunked", [False, True], ids=["length", "chunked"])
 def test_no_route_acknowledges_an_incomplete_body(
@@ -125,6 +129,8 @@ def test_no_route_acknowledges_an_incomplete_body(
     assert stored(front) == []
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "message",
     [
@@ -142,6 +148,8 @@ def test_badly_framed_request_stores_nothing(front: RunningServer, message: byte
     assert stored(front) == [b"next"]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
 @pytest.mark.parametrize(
     ("path", "chunked", "status"), [(RECORDS, False, 413), (RECORDS, True, 413), ("/missing", False, 404)]

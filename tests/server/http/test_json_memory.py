@@ -59,6 +59,8 @@ def convert(row):
         return error.message
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("path", "media_type", "body"),
     [
@@ -87,6 +89,7 @@ def test_push_waits_if_its_parsed_body_exceeds_the_budget(serve, monkeypatch, pa
     until(lambda: budget.used_bytes == 0)
 
 
+@pytest.mark.slow
 def test_upload_does_not_wait_for_the_parsing_of_others(serve, monkeypatch):
     memory = RequestMemory(1 << 20)
     monkeypatch.setattr("jjq.server.auth.guard.RequestMemory", lambda _: memory)
@@ -100,6 +103,8 @@ def test_upload_does_not_wait_for_the_parsing_of_others(serve, monkeypatch):
         assert [push.result().status_code for push in pushes] == [200] * 3
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     "body",
     [
@@ -118,6 +123,8 @@ def test_estimate_covers_the_parsed_body(body):
     assert peak_bytes <= splitting_bytes(body) + parsing_bytes(body, len(SCHEMA))
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("path", ["/api/topics/t/records", "/api/topics/t/value", "/mpub?topic=t"])
 @pytest.mark.parametrize("kind", [str, dict[str, Any]])
 def test_large_value_of_a_text_column_is_not_parsed(front: RunningServer, path, kind):

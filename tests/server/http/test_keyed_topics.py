@@ -24,6 +24,7 @@ def rows(front, **query):
     return sorted((each["value"] for each in page["records"]), key=repr)
 
 
+@pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize(("key", "declared"), [("id", ("id",)), (["name", "id"], ("name", "id")), (None, None)])
 def test_create_with_a_key(front, key, declared):
     body = {"name": "t", "schema": {"id": "int64", "name": "string"}, "key": key}
@@ -41,6 +42,7 @@ def test_change_feed_is_an_arrow_stream(front, users):
     assert front.code("GET", path)[0] == front.code("GET", f"{path}&latest_by_key=true", headers=ARROW)[0] == 400
 
 
+@pytest.mark.slow
 def test_rows_and_deletes_in_every_body_format(front, users):
     path = "/api/topics/t/records"
     front.json("POST", path, json={"records": [{"value": {"id": n, "name": "old"}} for n in range(7)]})
@@ -100,12 +102,14 @@ def test_uncertain_tables_are_errors(front):
     assert front.code("GET", "/api/topics/t/table", params={"end": "2020-01-01T00:00:00Z"})[1] == "data_loss"
 
 
+@pytest.mark.sampled(3, fast=1)
 @pytest.mark.parametrize("keys", [[], [None], [1, "x"], [{"name": "a"}], [[1, 2]], [{"id": 1, "other": 2}], 1])
 def test_invalid_deletes_write_nothing(front, users, keys):
     assert front.code("POST", "/api/topics/t/deletes", content=json.dumps({"keys": keys}), headers=JSON)[0] == 400
     assert users.read().read_all().num_rows == 0
 
 
+@pytest.mark.slow
 def test_pages_at_a_producer_time_include_records_that_arrived_late(front):
     topic = front.store.create_topic(
         "t", schema={"id": int, "year": int}, key="id", partitions=2, timestamps="producer"
@@ -124,6 +128,7 @@ def test_pages_at_a_producer_time_include_records_that_arrived_late(front):
     assert sorted(found, key=lambda row: row["id"]) == [{"id": n, "year": 2021} for n in range(9)]
 
 
+@pytest.mark.slow
 def test_look_up_a_key(front):
     body = {"name": "t", "schema": {"day": "date", "id": "int64", "n": "int64"}, "key": ["day", "id"]}
     front.json("POST", "/api/topics", json=body | {"sequence_by": "n", "history": "30d"}, status=201)
@@ -144,6 +149,7 @@ def test_look_up_a_key(front):
     assert front.json("PATCH", "/api/topics/t", json={"history": None})["config"]["history_us"] is None
 
 
+@pytest.mark.slow
 def test_where_filters_pages_and_arrow_streams(front, users):
     users.push_many([{"id": n, "name": "old"} for n in range(12)] + [{"id": 3, "name": "new"}])
     for where in ("name = 'old' AND id < 9", "id IN (0, 1, 2, 4, 5, 6, 7, 8)"):
@@ -172,6 +178,7 @@ def test_all_records_of_a_topic_without_keys_are_paged(front, query, first):
     assert sorted(found) == list(range(first, 30))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("days", "expected"),
     [({"start": 1, "end": 3}, [10, 21, 22]), ({"start": 3, "end": 4}, [30, 31]), ({"start": 3}, [30, 40, 31, 50])],

@@ -70,6 +70,8 @@ def ranges(store):
         yield from topic.records(topic.plan(0, start, start + 10))
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("read", [poll, pop, receive, ranges])
 def test_python_reads(store, checksummed, read):
     assert [record.value for record in read(store)] == VALUES
@@ -84,6 +86,7 @@ def test_redelivery(store, checksummed):
     assert SIZE <= sum(checksummed) < 3 * SIZE
 
 
+@pytest.mark.slow
 def test_rolled_file_larger_than_the_hot_store(front, topic, checksummed):
     front.store.alter_topic("t", partitions=2)  # closes the active file
     assert topic.reader.segment_infos([0])[0].state == "rolled"

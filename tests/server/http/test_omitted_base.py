@@ -32,6 +32,7 @@ def test_reads_from_the_beginning_count_the_rows_that_they_leave_out(front):
     assert omitted("topics/t/records?latest_by_key=true", arrow) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("consumer", ["subscriber", "channel"])
 def test_new_consumer_is_refused_with_a_recipe_for_every_row(front, consumer):
     def create(name, status, **body):

@@ -26,6 +26,7 @@ def liveness_path() -> str:
     return path
 
 
+@pytest.mark.slow
 def test_hung_workers_fail_every_probe(
     front: RunningServer, monkeypatch: pytest.MonkeyPatch, liveness_path: str
 ) -> None:
@@ -92,6 +93,7 @@ def test_broker_is_unhealthy_before_its_last_file_is_taken(tmp_path: Path) -> No
         assert client.post("/pub?topic=t", content=b"x").status_code == 200
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("sent", [b"", b"\x16\x03\x01"], ids=["silent", "partial hello"])
 def test_unfinished_handshakes_leave_room_for_clients_and_the_store(

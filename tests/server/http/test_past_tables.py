@@ -17,6 +17,7 @@ def pages(front, **query):
         query = {"start": page["next"]}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", [None, "id"])
 def test_earlier_table_has_its_own_rows_and_columns_on_every_page(front, key):
     store, everything = front.store, {"all_records": key is None}

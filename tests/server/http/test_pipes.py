@@ -11,6 +11,7 @@ from tests.support.brokers import create_token_secret
 from tests.support.http import RunningServer
 
 
+@pytest.mark.slow
 def test_routes_and_metrics(front: RunningServer) -> None:
     front.store.create_topic("orders").push_many([b'{"id": 1, "at": 1000}', b"junk", b'{"id": 2}'])
     preview = front.json("GET", "/api/topics/orders/pipe-preview")
@@ -36,6 +37,7 @@ def test_routes_and_metrics(front: RunningServer) -> None:
     assert front.code("GET", "/api/topics/table/pipe-preview") == (400, "schema_mismatch")
 
 
+@pytest.mark.slow
 def test_permissions(tmp_path) -> None:
     path = tmp_path / "store"
     rights = {
@@ -98,6 +100,7 @@ def test_rescue_alter_and_rebuild(front: RunningServer) -> None:
     assert front.store.topic("table").read().read_all()["n"].to_pylist() == ["1", "2", "many"]
 
 
+@pytest.mark.slow
 def test_creator_reads_only_the_dead_letters_of_its_own_pipe(tmp_path, monkeypatch) -> None:
     monkeypatch.setattr("jjq.engine.pipes.runner._REFRESH_S", 0.02)
     rights = {
@@ -130,6 +133,7 @@ def test_creator_reads_only_the_dead_letters_of_its_own_pipe(tmp_path, monkeypat
                 call()
 
 
+@pytest.mark.slow
 def test_protobuf_schema_is_sent_as_content_and_decodes_records_for_display(front: RunningServer, tmp_path) -> None:
     front.store.create_topic("orders").push_many([b"\x08\1\x10\2", b"\xff"])
     (path := tmp_path / "a.proto").write_text('syntax = "proto3"; message Order { int32 id = 1; }')

@@ -18,6 +18,7 @@ def states(front: RunningServer, **body: object) -> dict[int, str]:
     return {dead_letter["offset"]: dead_letter["state"] for dead_letter in preview["dead_letters"]}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", ["/api/subscribers/s/seek", "/api/groups/g/reset"])
 def test_preview_lists_the_moves_and_refuses_what_the_seek_would(front: RunningServer, path: str) -> None:
     topic = front.store.create_topic("t", partitions=2)
@@ -81,6 +82,7 @@ def test_preview_of_a_revival_gives_the_state_of_the_channels_own_dead_letters(f
     assert states(front) == {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("start", ["earliest", "latest", "-10 days"])
 def test_previewed_offsets_reset_a_group_in_a_table_with_a_base(front: RunningServer, start: str) -> None:
     front.store.create_topic("t", schema={"id": int}, key="id", history="1 day").push_many([{"id": 1}, {"id": 2}])

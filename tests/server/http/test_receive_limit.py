@@ -1,5 +1,7 @@
 """The byte limit of a channel's `receive` route."""
 
+import pytest
+
 RECEIVE = "/api/topics/t/channels/c/receive?max=100"
 
 
@@ -14,6 +16,7 @@ def test_max_bytes_limits_a_response(front):
     assert [receive(front, query) for query in ("&max_bytes=1", "&max_bytes=1KB", "")] == [[0], [1, 2], [3, 4, 5]]
 
 
+@pytest.mark.slow
 def test_redelivery_is_capped_at_8_mib(front):
     front.store.create_topic("t", sync="none").push_many([b"x" * (3 << 20)] * 5)
     with front.store.channel("t", "c", create=True) as channel:

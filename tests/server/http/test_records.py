@@ -65,6 +65,7 @@ def test_json_is_one_record_or_many(front: RunningServer) -> None:
     assert stored == [b"one", b"\xff", None]
 
 
+@pytest.mark.slow
 def test_objects_go_into_a_topic_with_columns(front: RunningServer) -> None:
     schema = pa.schema(
         [
@@ -268,6 +269,7 @@ def test_invalid_json_record_error_describes_the_expected_form(front: RunningSer
     assert '{"records": [{"value": ...}, ...]}' in message
 
 
+@pytest.mark.slow
 def test_bad_record_in_a_server_batch_fails_alone(front: RunningServer) -> None:
     front.store.create_topic("t", max_record_bytes=100)
     plain = {"content-type": "text/plain"}
@@ -358,6 +360,7 @@ def test_records_that_are_gone_are_named(front: RunningServer) -> None:
     assert answer.json()["details"] == {"topic": "t", "partition": 0, "asked": 2, "earliest": 5, "lost": 3}
 
 
+@pytest.mark.slow
 def test_searching_finds_text_in_keys_values_and_columns(front: RunningServer) -> None:
     topic = front.store.create_topic("t")
     topic.push_many([b"needle" if i % 1000 == 1 else b"hay" for i in range(5000)])
@@ -374,6 +377,7 @@ def test_searching_finds_text_in_keys_values_and_columns(front: RunningServer) -
         assert len(front.json("GET", "/api/topics/typed/search", params={"contains": text})["records"]) == count
 
 
+@pytest.mark.slow
 def test_search_ignores_case_on_request_and_looks_into_nested_columns(front: RunningServer) -> None:
     def found(topic: str, text: str, **options: str) -> list[int]:
         page = front.json("GET", f"/api/topics/{topic}/search", params={"contains": text, **options})
@@ -399,6 +403,7 @@ def test_search_ignores_case_on_request_and_looks_into_nested_columns(front: Run
         }
 
 
+@pytest.mark.slow
 def test_a_channel_reports_the_age_of_its_oldest_unfinished_record(front: RunningServer) -> None:
     def hours() -> list[int]:
         (stats,) = front.json("GET", "/api/stats")["channels"]
@@ -443,6 +448,7 @@ def test_a_follower_gets_partitions_that_are_added(front: RunningServer) -> None
     assert found.id == f"{front.store.topic('t').id[:12]}=0:0,1:1@0"
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("path", ["/api/topics/wide/stream", "/api/stream?topics=wide"])
 def test_events_with_long_ids_reach_a_reading_client_in_pieces(serve: HttpServerFactory, path: str) -> None:
@@ -521,6 +527,8 @@ def _encoded() -> dict[str, pa.RecordBatch]:
     return {name: pa.record_batch({"value": column}) for name, column in columns.items()}
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize("kind", ["dictionary", "numbers", "view", "runs", "null", "empty", "list"])
 @pytest.mark.parametrize("where", ["records", "stage"])
 def test_arrow_stream_limit_applies_to_the_decoded_column_size(serve: HttpServerFactory, kind: str, where: str) -> None:
@@ -532,6 +540,7 @@ def test_arrow_stream_limit_applies_to_the_decoded_column_size(serve: HttpServer
     assert answer == (413, "record_too_large")
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("where", ["records", "stage"])
 def test_columns_that_are_missing_count_for_each_row(serve: HttpServerFactory, where: str) -> None:

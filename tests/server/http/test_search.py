@@ -33,6 +33,7 @@ def test_search_finds_names_and_values_of_headers(front, order):
         assert [match["offset"] for page in pages(front, contains=text, order=order) for match in page] == [1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seconds", [-1, 100])
 def test_pages_have_each_match_once_and_the_newest_of_all_partitions_first(front, monkeypatch, seconds):
     for name, value in {"_SEARCH_S": seconds, "_FIRST_ROWS": 8, "_BATCH_BYTES": 4096}.items():
@@ -53,6 +54,7 @@ def test_a_late_record_does_not_delay_the_matches_of_its_partition(front, monkey
     assert found == ["needle 2", "needle 1"]
 
 
+@pytest.mark.sampled(fast=2)
 @pytest.mark.parametrize("order", ["oldest", "newest"])
 @pytest.mark.parametrize(
     ("text", "offsets"),
@@ -86,6 +88,7 @@ def test_displayed_forms_are_searched_on_request(front, order, text, offsets):
     assert search_offsets() == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("text", "offsets"), [("delete", [1]), ("Upsert", [0]), ("ups", [])])
 def test_change_of_a_keyed_record_is_found_as_a_whole_word(front, text, offsets):
     topic = front.store.create_topic("t", schema={"id": int}, key="id")
@@ -95,6 +98,7 @@ def test_change_of_a_keyed_record_is_found_as_a_whole_word(front, text, offsets)
     assert [match["offset"] for page in found for match in page] == offsets
 
 
+@pytest.mark.slow
 def test_digits_are_found_without_formatting_times_plain_doubles_or_text_keys(front, monkeypatch):
     generator = random.Random(1)
     times = [NEW_YEAR_US + generator.randrange(10**9) * generator.choice([1, 1000, 10**6]) for _ in range(200)]
@@ -125,6 +129,7 @@ def push_avro(store, registry):
         topic.push(data, key=key, headers={"trace": "4bf92f"})
 
 
+@pytest.mark.slow
 def test_avro_is_decoded_on_request_once_a_pipe_names_the_registry(front):
     def decoded(route):
         return [shown.get("decoded") for shown in front.json("GET", f"/api/topics/t/{route}")["records"]]
@@ -156,6 +161,7 @@ def test_console_shows_newest_matches_with_decoded_values_and_hex_keys(console, 
         console.expect_column("Offset", ["0"])
 
 
+@pytest.mark.slow
 def test_decoded_values_stay_within_the_size_of_a_page(front, monkeypatch):
     monkeypatch.setattr("jjq.server.operations.avro_values.RESPONSE_BYTES", 2500)
     row = {"n" * 1000: 1}

@@ -46,6 +46,7 @@ def test_a_token_comes_in_a_header(locked: RunningServer, tokens: dict[str, str]
     assert len(locked.json("GET", "/api/topics", headers=bearer(tokens["operator"]))["topics"]) == 2
 
 
+@pytest.mark.slow
 def test_token_sees_only_permitted_items(locked: RunningServer, tokens: dict[str, str]) -> None:
     headers = bearer(tokens["reader"])
     assert [each["name"] for each in locked.json("GET", "/api/topics", headers=headers)["topics"]] == ["orders.new"]
@@ -104,6 +105,7 @@ def test_other_cookies_do_not_block_a_login(locked: RunningServer, tokens: dict[
     assert locked.json("GET", "/api/session", headers={"cookie": f"{other}; {own}".encode()})["name"] == "reader"
 
 
+@pytest.mark.slow
 def test_two_brokers_on_one_host_keep_their_logins(
     locked: RunningServer, tokens: dict[str, str], serve: HttpServerFactory, tmp_path: Path
 ) -> None:
@@ -131,6 +133,7 @@ def ticket_url(server: RunningServer, token: str, url: str, **fields: int) -> st
     return server.json("POST", "/api/tickets", json={"url": url, **fields}, headers=bearer(token))["url"]
 
 
+@pytest.mark.slow
 def test_a_ticket_opens_only_its_stream(locked: RunningServer, tokens: dict[str, str]) -> None:
     for path in ("/api/topics/orders.new/stream", "/api/stream?topics=orders.*"):
         url = ticket_url(locked, tokens["operator"], path)
@@ -147,6 +150,7 @@ def test_a_ticket_opens_only_its_stream(locked: RunningServer, tokens: dict[str,
         assert locked.code("POST", "/api/tickets", json=body, headers=bearer(tokens["reader"]))[0] == 400
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", ["expired", "revoked"])
 def test_a_ticket_ends_with_its_time_or_token(
     locked: RunningServer, tokens: dict[str, str], monkeypatch: pytest.MonkeyPatch, cause: str
@@ -173,6 +177,7 @@ def test_request_with_a_token_may_use_any_host_name(locked: RunningServer, token
     assert locked.client.get("/api/topics", headers=headers).status_code == 200
 
 
+@pytest.mark.slow
 def test_a_stream_ends_when_its_token_is_revoked(locked: RunningServer, tokens: dict[str, str]) -> None:
     with locked.stream("/api/topics/orders.new/stream", headers=bearer(tokens["reader"])) as events:
         TokenFile(tokens_in(locked.store.path)).revoke("reader")

@@ -41,6 +41,7 @@ def until_nobody_listens(front: RunningServer) -> None:
 # --- following -------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_names_and_patterns_are_followed_with_topics_that_come_later(front: RunningServer) -> None:
     orders, web = front.store.create_topic("orders"), front.store.create_topic("log.web")
     front.store.create_topic("other")
@@ -105,6 +106,7 @@ def test_resume_position_exists_while_no_topic_matches(front: RunningServer) -> 
     assert [each["value"] for each in page(front, "later.*", start=place)["records"]] == ["1"]
 
 
+@pytest.mark.slow
 def test_recreated_topic_is_read_from_its_start(front: RunningServer) -> None:
     front.store.create_topic("t").push_many([b"old"] * 5)
     front.store.create_topic("stays")
@@ -131,7 +133,7 @@ def test_added_partitions_are_included(front: RunningServer) -> None:
     assert [each["partition"] for each in page(front, "*", start=place)["records"]] == [1]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_no_gaps_or_duplicates_despite_repeated_disconnects(front: RunningServer) -> None:
     """Several producers push and topics are created in the meantime."""
     names = [f"t.{i}" for i in range(4)]
@@ -157,6 +159,7 @@ def test_no_gaps_or_duplicates_despite_repeated_disconnects(front: RunningServer
     assert sorted(seen) == sorted((name, i) for name in names for i in range(each))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("lost", "said"), [(1, "1 record is gone"), (4, "4 records are gone")])
 def test_expired_records_are_reported_and_skipped(lost: int, said: str, front: RunningServer) -> None:
     topic = front.store.create_topic("t")
@@ -188,6 +191,7 @@ def test_read_only_store_can_be_followed(tmp_path: Path) -> None:
 # --- pages -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_pages_are_shared_among_topics_and_cover_all_records(front: RunningServer) -> None:
     for name, count in (("a", 200), ("b", 10), ("c", 10)):
         front.store.create_topic(name).push_many([b"%d" % i for i in range(count)])
@@ -207,6 +211,7 @@ def test_pages_are_shared_among_topics_and_cover_all_records(front: RunningServe
     assert set(single) == set("abc")
 
 
+@pytest.mark.slow
 def test_wait_ends_with_a_record_of_a_newly_created_topic(
     front: RunningServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -297,6 +302,7 @@ def test_position_drops_nonexistent_partitions(front: RunningServer) -> None:
         assert stream.next().id == f"{topic.id[:12]}=0:0,1:1@0"
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("path", ["/api/stream", "/api/records"])
 @pytest.mark.slow
 def test_total_partitions_are_limited_to_the_maximum_of_one_topic(front: RunningServer, path: str) -> None:
@@ -308,6 +314,7 @@ def test_total_partitions_are_limited_to_the_maximum_of_one_topic(front: Running
     assert "1,025" in answer.json()["message"]
 
 
+@pytest.mark.slow
 def test_stream_ends_when_too_many_topics_match(front: RunningServer) -> None:
     with front.stream("/api/stream?topics=*") as events:
         front.store.create_topic("narrow")
@@ -316,6 +323,7 @@ def test_stream_ends_when_too_many_topics_match(front: RunningServer) -> None:
     assert (said.type, json.loads(said.data)["code"]) == ("jjq-end", "invalid_request")
 
 
+@pytest.mark.slow
 def test_streams_of_several_topics_are_counted_with_the_others(serve: HttpServerFactory) -> None:
     front = serve(max_subscriptions=1)
     front.store.create_topic("t")
@@ -362,6 +370,7 @@ def test_pattern_matches_only_readable_topics(locked: tuple[RunningServer, dict[
     assert len(found["next"].split(";")) == 2
 
 
+@pytest.mark.slow
 def test_streams_and_waits_end_when_the_token_is_revoked(locked: tuple[RunningServer, dict[str, Any]]) -> None:
     front, token = locked
     start = front.json("GET", "/api/records?topics=*&start=latest", **token)["next"]
@@ -380,6 +389,7 @@ def test_streams_and_waits_end_when_the_token_is_revoked(locked: tuple[RunningSe
 # --- who is reached --------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_publishing_counts_streams_and_waits(front: RunningServer) -> None:
     def publish(name: str) -> int:
         return int(front.json("POST", f"/api/topics/{name}/publish", content=name.encode())["receivers"])
@@ -398,6 +408,7 @@ def test_publishing_counts_streams_and_waits(front: RunningServer) -> None:
     assert list((front.store.path / "pubsub").iterdir()) == []
 
 
+@pytest.mark.slow
 def test_ephemeral_topic_is_deleted_when_its_stream_ends(front: RunningServer) -> None:
     front.store.create_topic("stays")
     with front.stream("/api/stream?topics=*") as events:
@@ -428,6 +439,7 @@ def test_shutdown_notifies_the_stream_and_cleans_up(front: RunningServer) -> Non
     assert front.store.topics() == []
 
 
+@pytest.mark.slow
 def test_streams_share_one_feed_per_topic_and_need_no_threads(front: RunningServer) -> None:
     for name in ("a", "b", "c"):
         front.store.create_topic(name)
@@ -467,6 +479,7 @@ def test_lagging_partitions_take_turns(front: RunningServer, monkeypatch: pytest
         assert "".join(values(events, 14)) == "00112200220000"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("path", "names"), [("/api/stream?topics=t,u&", "tu"), ("/api/topics/t/stream?", "t")])
 def test_client_that_keeps_reconnecting_starves_no_partition(front: RunningServer, path: str, names: str) -> None:
     for name in names:

@@ -9,6 +9,7 @@ from tests.support.callers import HeldReplies, queued_count
 from tests.support.flight import until
 
 
+@pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize("odd_key", ["99", "text", "1.5", "null", str(2**70)])
 def test_waiting_reads_share_a_lookup_and_see_earlier_writes(front, monkeypatch, odd_key):
     topic = front.store.create_topic("t", schema={"id": "int64", "text": "string"}, key="id", partitions=2)

@@ -146,6 +146,7 @@ def encrypting(serve: HttpServerFactory, certificates: Certificates) -> tuple[Ru
     return front, httpx.Client(base_url=f"https://127.0.0.1:{front.port}", verify=trusting, timeout=WAIT_TIMEOUT_S)
 
 
+@pytest.mark.slow
 def test_pending_tls_handshakes_are_limited(serve: HttpServerFactory, certificates: Certificates) -> None:
     front, client = encrypting(serve, certificates)
     address = ("127.0.0.1", front.port)
@@ -162,6 +163,7 @@ def test_pending_tls_handshakes_are_limited(serve: HttpServerFactory, certificat
                     break
 
 
+@pytest.mark.slow
 def test_unfinished_tls_handshake_is_closed(
     serve: HttpServerFactory, certificates: Certificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -193,7 +195,7 @@ def test_client_refused_by_tls_is_dropped_even_if_it_never_closes(
         assert client.get("/healthz").status_code == 200
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_stopping_server_does_not_wait_for_idle_clients(
     serve: HttpServerFactory, certificates: Certificates, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -224,6 +226,7 @@ def test_rate_limits_are_enforced(serve: HttpServerFactory) -> None:
     assert int(answer.headers["retry-after"]) >= 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("begun", [b"", b"half"])
 def test_missing_body_times_out(front: RunningServer, monkeypatch: pytest.MonkeyPatch, begun: bytes) -> None:
     monkeypatch.setattr("jjq.server.http.requests._BODY_PAUSE_S", 0.05)
@@ -342,6 +345,7 @@ def test_damage_is_reported_without_its_file_path(front: RunningServer) -> None:
     path.write_bytes(whole)
 
 
+@pytest.mark.slow
 def test_error_does_not_echo_the_request(front: RunningServer) -> None:
     front.store.create_topic("t", schema=pa.schema([("n", pa.int64())]))
     answer = front.client.post("/api/topics/t/records", json={"value": {"n": "x" * 1_000_000}})
@@ -466,6 +470,7 @@ def test_every_error_code_is_documented() -> None:
         assert f"`{name}`" in text, name
 
 
+@pytest.mark.slow
 def test_the_examples_run(front: RunningServer) -> None:
     guides = STATIC.parents[4] / "docs" / "guides"
     script = "\n".join(block.code for name in ("http.md", "nsq.md") for block in blocks(guides / name, "sh"))

@@ -16,6 +16,7 @@ def read_values(front: RunningServer, **parameters: Any) -> list[Any]:
     return [record["value"] for record in page["records"]]
 
 
+@pytest.mark.slow
 def test_key_is_read_in_the_columns_of_the_earlier_table(front: RunningServer) -> None:
     store = front.store
     topic = store.create_topic("t", schema={"day": date, "id": int, "name": str}, key=["day", "id"], partitions=3)
@@ -31,6 +32,7 @@ def test_key_is_read_in_the_columns_of_the_earlier_table(front: RunningServer) -
         assert front.code("GET", "/api/topics/t/table", params={"key": "other"} | past) == (400, "invalid_argument")
 
 
+@pytest.mark.sampled(fast=2)
 @pytest.mark.parametrize(
     ("where", "ids"),
     [
@@ -55,6 +57,7 @@ def test_time_zone_applies_only_to_times_that_need_one(front: RunningServer, whe
     assert front.code("GET", "/api/topics/t/table", params={"where": where, "all_records": True})[0] == 400
 
 
+@pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize(
     "where", ["at >", "other > '2026-03-01'", "at > '2026-13-01'", "f(f(at))", ";", "'", "at.* = '1'"]
 )

@@ -8,6 +8,7 @@ import pytest
 from tests.support.http import RunningServer
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("media", "form"), [("application/json", '{"value": %s}'), ("application/x-ndjson", "%s\n")])
 def test_json_numbers_are_exact(front: RunningServer, media: str, form: str) -> None:
     topic = front.store.create_topic("t", schema={"price": "decimal(30,2)", "n": int, "at": "time"}, sync="none")
@@ -54,6 +55,7 @@ def test_an_object_fills_a_map_with_integer_keys(front: RunningServer) -> None:
     assert topic.read().read_all().to_pylist() == [{"m": [(-7, "a")]}]
 
 
+@pytest.mark.slow
 def test_json_column_takes_only_objects(front):
     topic = front.store.create_topic("events", schema={"data": dict})
     for data in ("ping", 1, [1], True):

@@ -2,11 +2,14 @@
 
 import re
 
+import pytest
+
 from jjq.server.http.app import all_operations
 from jjq.server.http.routing import JSON
 from tests.support.http import RunningServer
 
 
+@pytest.mark.slow
 def test_every_route_refuses_an_unknown_field_and_changes_nothing(front: RunningServer) -> None:
     topic = front.store.create_topic("t")
     topic.push("a")

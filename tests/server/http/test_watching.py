@@ -71,6 +71,7 @@ def test_health_says_that_the_catalog_was_removed(front: RunningServer, monkeypa
     catalog.with_suffix(".aside").rename(catalog)
 
 
+@pytest.mark.slow
 def test_hung_disk_fails_the_health_check(front: RunningServer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("jjq.server.http.health._FRESH_S", 0.0)
     monkeypatch.setattr("jjq.server.http.health._PATIENCE_S", 0.05)
@@ -99,6 +100,7 @@ def test_health_leaves_nothing_in_the_store(front: RunningServer) -> None:
 # --- numbers ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_metrics_are_in_prometheus_format(front: RunningServer) -> None:
     front.client.post("/pub?topic=orders", content=b"hello")
     front.json("PUT", "/api/topics/orders/channels/workers", json={})

@@ -21,6 +21,7 @@ def stored_headers(store):
     return [record.headers and list(record.headers) for record in all_records(store.topic("t"))]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("schema", [None, {"order": int}])
 @pytest.mark.parametrize("query", ["", "&partition=0"])
 def test_record_keeps_event_attributes_and_named_headers(front: RunningServer, schema, query):
@@ -87,6 +88,7 @@ def test_token_in_another_header_is_redacted(serve, tmp_path):
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("schema", "value"), [(None, b'{"id": 1}'), ({"id": int}, {"id": 1})])
 def test_gzip_is_stored_decompressed(front: RunningServer, schema, value):
     topic = front.store.create_topic("t", schema=schema)

@@ -3,6 +3,8 @@
 import json
 import re
 
+import pytest
+
 from jjq.base.shared_calls import SharedCalls
 from jjq.columns.deferral import deferred_until
 from jjq.columns.json_rows import JsonRow
@@ -25,6 +27,7 @@ def test_refused_object_is_stored_unchanged_at_the_url_in_the_error(front: Runni
     assert [record.value for record in all_records(front.store.topic("t"))] == bodies
 
 
+@pytest.mark.slow
 def test_topic_with_a_schema_takes_the_object_as_a_row(front: RunningServer):
     topic = front.store.create_topic("t", schema={"id": int, "value": float}, key="id")
     front.json("POST", URL, json={"id": 1, "value": 21.5})

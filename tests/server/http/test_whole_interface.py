@@ -118,6 +118,7 @@ def test_each_documented_method_has_a_route(name: str) -> None:
     assert documented <= set(BY_HTTP[name]) | OF_A_HANDLE[name]
 
 
+@pytest.mark.slow
 def test_topics_are_replaced_reverted_and_renamed(front: RunningServer) -> None:
     old = front.store.create_topic("t")
     name = front.json("POST", "/api/topics/t/drafts", json={"comment": "c"}, status=201)["name"]
@@ -173,6 +174,7 @@ def test_poll_is_exclusive_and_invalid_cursors_are_refused(front: RunningServer)
     assert front.json("GET", "/api/subscribers/s")["positions"] == {"0": 0}
 
 
+@pytest.mark.slow
 def test_poll_respects_max_bytes_and_resumes_after_them(front: RunningServer) -> None:
     front.store.create_topic("t").push_many([b"x" * 100] * 5)
     front.store.create_subscriber("t", "s").close()
@@ -229,6 +231,7 @@ def arrow(**columns: Any) -> bytes:
     return sink.getvalue()
 
 
+@pytest.mark.slow
 def test_staged_rows_take_their_timestamps_from_a_column(front: RunningServer) -> None:
     times = pa.array([2 * 10**15, 10**15], pa.timestamp("us", "UTC"))
     topic = front.store.create_topic("t", schema=pa.schema({"at": times.type}), timestamps="producer")

@@ -35,6 +35,8 @@ def seek(wire, timestamp, partition=0):
     return found.offset, found.timestamp
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 def test_seeks_and_lag_agree_with_the_records_that_a_consumer_gets(each_broker):
     store, wire = each_broker.store, each_broker.wire()
     compacted(store, timestamps="producer")
@@ -80,6 +82,8 @@ def test_seek_in_one_partition_reads_no_other_base(each_broker, monkeypatch):
     assert read_partitions == {1}
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("settings", [{}, {"sequence_by": "n"}])
 def test_position_reaches_the_high_watermark_after_an_erased_delete(broker, settings):
     topic = broker.store.create_topic("t", schema={"id": int, "n": int}, key="id", history="1 day", **settings)
@@ -139,6 +143,8 @@ def tombstones(wire):
     return [each.key for each in records_in(wire.fetch("t", 0).records) if each.value is None]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("settings", [{}, {"partitions": 2}, {"schema": {"id": str, "v": str}, "key": "id"}])
 def test_a_tombstone_outlives_its_value_by_the_delete_retention(location, serve, settings):
     broker = serve(location)
@@ -172,6 +178,7 @@ def test_a_tombstone_outlives_its_value_by_the_delete_retention(location, serve,
     assert maintain_after(store, 44).snapshots == 0
 
 
+@pytest.mark.slow
 def test_tombstones_go_when_their_retention_is_removed(serve):
     broker = serve(compact_history="1 hour")
     wire, admin = broker.wire(), Admin(broker.wire())

@@ -53,6 +53,7 @@ def test_confluent_round_trip_with_every_codec(each_broker):
     assert [each.offset() for each in consume(consumer, 2)] == [13, 14]
 
 
+@pytest.mark.sampled(1)
 def test_kafka_python_round_trip_and_commit(each_broker):
     broker, partition = each_broker, kafka.TopicPartition("t", 0)
     producer = broker.python_producer(compression_type="gzip")
@@ -68,6 +69,7 @@ def test_kafka_python_round_trip_and_commit(each_broker):
     assert [each.offset for each in poll(broker.python_consumer("t", group_id="a group"), 40)] == list(range(60, 100))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("strategy", ["range", "cooperative-sticky"])
 def test_members_share_partitions_and_resume_from_commits(each_broker, strategy):
     broker = each_broker
@@ -137,6 +139,7 @@ def test_topic_administration(each_broker):
     assert [each.name for each in store.topics()] == ["compacted"]
 
 
+@pytest.mark.sampled(1)
 def test_json_values_become_rows_and_back(each_broker):
     broker = each_broker
     topic = broker.store.create_topic("rows", schema={"id": int, "at": "timestamp", "tags": "list<string>"})
@@ -179,6 +182,7 @@ def test_groups_are_listed_by_state(broker):
     assert (listed(), listed(empty)) == ({"idle": empty, "busy": stable}, {"idle": empty})
 
 
+@pytest.mark.sampled(1)
 def test_idempotent_producers_continue_in_a_recreated_topic(each_broker):
     broker = each_broker
     producer, python_producer = broker.producer(), broker.python_producer()

@@ -56,6 +56,7 @@ def test_encoding_fills_the_limit_with_at_least_one_record(append_time):
         assert count == 20 or len(encode_batches(0, 0, records[: count + 1], append_time, 1 << 30).data) > limit
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", CODECS)
 def test_expanding_batch_is_refused_before_allocating(codec):
     bomb = compressed(batch([bytes(32 << 20)]), codec)
@@ -134,6 +135,7 @@ def test_every_truncated_request_is_refused():
                 messages.decode(data[:length])
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("seed", range(30))
 def test_fuzzed_requests_raise_only_protocol_errors(seed):

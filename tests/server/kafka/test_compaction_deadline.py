@@ -32,6 +32,7 @@ def test_value_leaves_at_the_deadline_and_its_tombstone_stays(broker):
     assert [(record.key, record.value) for record in records] == [(b"2", b"bob"), (b"1", None)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("default", "default_ms"), [(None, None), ("7d", 7 * DAY_MS)])
 def test_both_requests_set_change_and_delete_the_deadline(serve, default, default_ms):
     broker = serve(compact_history=default)

@@ -138,6 +138,7 @@ def test_tokens_decide_what_a_client_sees_and_does(tmp_path, serve, caplog):
     assert reader.is_closed()
 
 
+@pytest.mark.slow
 def test_rate_limit_delays_a_producer_without_failing_it(serve):
     broker = serve(token_records_per_s=100)
     broker.store.create_topic("t")

@@ -13,6 +13,7 @@ from tests.support.kafka_classic_groups import Member as ClassicMember
 from tests.support.kafka_consumer_groups import INVALID_JOINS, Member, revoking
 
 
+@pytest.mark.slow
 def test_librdkafka_reads_and_commits(broker):
     broker.store.create_topic("t").push(b"a")
     consumer = broker.consumer("g", {"group.protocol": "consumer"})
@@ -39,6 +40,7 @@ def test_partition_moves_only_after_a_current_heartbeat_releases_it(broker):
     assert first.wire.commit("g", "t", 5) == Code.UNKNOWN_MEMBER_ID
 
 
+@pytest.mark.sampled(1)
 def test_lost_reply_is_repeated_by_the_next_coordinator(location, serve):
     first, second = revoking(old := serve(location))
     first.beat()
@@ -84,6 +86,7 @@ def test_idle_heartbeats_make_no_query_of_their_own(shared, serve, monkeypatch):
     assert costs.round_trips == 0
 
 
+@pytest.mark.slow
 def test_member_that_keeps_a_revoked_partition_is_removed(broker):
     first, second = revoking(broker, rebalance_timeout_ms=100)
     until(lambda: first.beat(topic_partitions=None) == Code.UNKNOWN_MEMBER_ID)

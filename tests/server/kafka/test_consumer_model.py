@@ -153,6 +153,7 @@ class Simulation:
         return keys(*(consumer.owned for consumer in self.consumers))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [range(815, 825), pytest.param(range(1000), marks=pytest.mark.exhaustive)], ids=str)
 def test_no_partition_ever_has_two_owners_and_the_group_settles(seeds):
     for seed in seeds:

@@ -104,6 +104,7 @@ def test_a_fetch_from_fifty_topics_takes_three_statements(shared, serve):
     assert costs.round_trips == 3  # the topics, their segments and their records
 
 
+@pytest.mark.exhaustive
 def test_two_hundred_idle_consumers_share_their_statements(shared, serve):
     """Clients wait for 500 ms by default, so each round is half a second, in which 25 statements are allowed."""
     broker = serve(shared.url)

@@ -63,6 +63,8 @@ def test_token_cannot_act_for_a_member_whose_topics_it_may_not_read(secured):
     assert wide.beat() == [0, 0, 1, 1]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("topics", ["t u", "u"])
 def test_classic_leader_is_a_member_that_may_read_all_topics(secured, topics):
     narrow = secured.log_in(ClassicMember(secured), "t").settle()
@@ -162,6 +164,7 @@ def test_subscription_above_one_mebibyte_is_refused_and_not_saved(broker):
     assert member.beat(subscribed_topic_names=None, subscribed_topic_regex="a" * 30_000) == Code.INVALID_REQUEST
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["classic", "consumer"])
 def test_member_whose_session_ends_during_shutdown_is_kept_without_an_error(serve, monkeypatch, protocol):

@@ -24,6 +24,7 @@ def advance(wire, offsets, each_bytes, **more):
     return [at + len(records_in(each.records)) for at, each in zip(offsets, replies, strict=True)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("record_bytes", [1000, 12_000])
 def test_a_full_response_encodes_no_further_partitions(broker, monkeypatch, record_bytes):
     topic, encode, encoded = broker.store.create_topic("t", partitions=12), fetch.encode_stored, []
@@ -38,6 +39,7 @@ def test_a_full_response_encodes_no_further_partitions(broker, monkeypatch, reco
     assert min(offsets) > 0
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("large", [0, 3])
 @pytest.mark.slow
 def test_a_large_record_waits_for_at_most_one_fetch(each_broker, large):
@@ -101,6 +103,7 @@ def test_only_a_few_fetches_convert_records_at_once(each_broker, monkeypatch):
         ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tls", [False, True])
 def test_a_response_is_charged_until_it_is_read_or_its_client_leaves(serve, tmp_path, monkeypatch, tls):
     monkeypatch.setattr("jjq.server.kafka.connection.CHECK_S", 0.02)

@@ -21,6 +21,7 @@ def leave(member):
     assert member.wire.call("LeaveGroup", 1, group_id="g", member_id=member.id).error_code == 0
 
 
+@pytest.mark.sampled(1)
 def test_group_shows_its_members_and_can_be_changed_once_they_have_left(each_broker):
     store, member = each_broker.store, Member(each_broker)
     store.create_topic("t", partitions=2).push_many([b"a"] * 3, partition=1)
@@ -98,6 +99,7 @@ def test_routes_show_and_change_only_the_topics_of_a_token(tmp_path, serve):
     assert [(each.topics, each.records) for each in broker.store.groups()] == [(["secret"], 1)] * 2
 
 
+@pytest.mark.sampled(1)
 def test_unused_groups_expire_unless_they_have_members_or_retention_waits_for_them(location, serve, monkeypatch):
     monkeypatch.setattr("jjq.server.kafka.groups.expiry.INTERVAL_S", 0.05)
     first = serve(location)

@@ -31,6 +31,7 @@ def test_rebalance_fences_the_previous_generation(broker):
     assert Member(broker, protocols=("other",)).join().error_code == Code.INCONSISTENT_GROUP_PROTOCOL
 
 
+@pytest.mark.slow
 def test_members_that_start_together_share_the_first_generation(broker, monkeypatch):
     monkeypatch.setattr("jjq.server.kafka.groups.group.INITIAL_DELAY_S", 1)
     members = [Member(broker) for _ in range(3)]
@@ -39,6 +40,8 @@ def test_members_that_start_together_share_the_first_generation(broker, monkeypa
     assert [each.joined().generation_id for each in members] == [1, 1, 1]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("timeout", [{"session_timeout_ms": 1000}, {"rebalance_timeout_ms": 500}], ids=str)
 def test_silent_member_is_removed_and_cannot_commit(broker, timeout):
     broker.store.create_topic("t")
@@ -100,6 +103,7 @@ def test_token_without_rights_on_the_topics_of_an_empty_group_cannot_take_it(tmp
     assert owner.settle().commit(0) == 0
 
 
+@pytest.mark.sampled(1)
 def test_members_continue_after_a_restart_of_the_broker(location, serve):
     old = serve(location)
     old.store.create_topic("t")
@@ -113,6 +117,7 @@ def test_members_continue_after_a_restart_of_the_broker(location, serve):
     assert new.store.context.catalog.groups.state("g").members == []
 
 
+@pytest.mark.slow
 def test_saved_members_last_only_while_their_coordinator_renews_them(serve, monkeypatch):
     monkeypatch.setattr("jjq.server.kafka.groups.saved_groups.RENEW_S", 0.05)
     broker = serve()
@@ -124,6 +129,7 @@ def test_saved_members_last_only_while_their_coordinator_renews_them(serve, monk
     assert Member(serve()).settle().generation == member.generation + 1
 
 
+@pytest.mark.slow
 def test_member_of_a_replaced_coordinator_cannot_commit(serve):
     old, new = serve(), serve()  # on a directory, each acts as the coordinator
     old.store.create_topic("t")
@@ -212,6 +218,7 @@ def test_only_one_of_two_brokers_with_one_address_coordinates_on_a_directory(ser
     assert member.heartbeat() == 0
 
 
+@pytest.mark.sampled(1)
 def test_lag_is_in_the_statistics_and_metrics(location, serve, capsys):
     broker = serve(location, http=True, http_port=0)
     topic = broker.store.create_topic("t")

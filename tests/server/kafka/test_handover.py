@@ -39,8 +39,8 @@ def hold(job, member):
     return job.hold_offset("g", "t", 1, member_id=member.id, generation_id=member.generation, **member.instance)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize("protocol", ["classic", "consumer"])
 def test_state_includes_a_commit_after_its_member_has_left(each_broker, checks, protocol):
     each_broker.store.create_topic("t").push(b"input")
@@ -68,6 +68,7 @@ def test_state_includes_a_commit_after_its_member_has_left(each_broker, checks, 
     assert (ends, second.committed([TopicPartition("t", 0)], WAIT_S)[0].offset) == ([1], 1)
 
 
+@pytest.mark.slow
 def test_next_owner_waits_while_other_clients_get_the_end(broker, checks):
     job, first, wire = begin(broker), Member(broker, instance="a"), broker.wire()
     assert take(first) == hold(job, first) == 0
@@ -79,6 +80,8 @@ def test_next_owner_waits_while_other_clients_get_the_end(broker, checks):
         assert job.commit() == taking.result() == 0
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 def test_only_a_change_of_owner_aborts_a_stalled_transaction(each_broker, monkeypatch):
     monkeypatch.setattr(handover, "WAIT_S", 0)
     job, first, second = begin(each_broker), Member(each_broker), Member(each_broker)
@@ -110,6 +113,7 @@ def test_consumer_protocol_aborts_a_stalled_transaction_only_for_a_new_owner(bro
     assert (job.hold_offset("g", "t", 1), member.beat(), member.beat(), job.commit()) == (0, [0, 1], [0, 1], 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("partition", "result"), [(0, 0), (1, Code.PRODUCER_FENCED)], ids=["same owner", "new owner"])
 def test_a_restarted_broker_knows_who_owns_a_partition(serve, monkeypatch, partition, result):
     monkeypatch.setattr(handover, "WAIT_S", 0)

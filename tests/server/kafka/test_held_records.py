@@ -86,6 +86,8 @@ CHANGES = {
 }
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(6)
 @pytest.mark.usefixtures("spilling")
 @pytest.mark.parametrize("moment", ["while open", pytest.param("during the commit", marks=pytest.mark.slow)])
 @pytest.mark.parametrize("name", CHANGES)
@@ -103,6 +105,8 @@ def test_held_records_follow_a_change_of_their_topic(each_broker, job, name, mom
     assert (column(store), column(store, "name")[-3:]) == ([*remaining, 3, 4, 5], ["n3", "n4", "n5"])
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 def test_held_offsets_follow_a_correction_of_their_topic(each_broker, job, monkeypatch):
     monkeypatch.setattr("jjq.engine.swaps.continuation.WAIT_S", 0)
     assert job.hold_offset("g", "t", 1) == 0
@@ -114,6 +118,8 @@ def test_held_offsets_follow_a_correction_of_their_topic(each_broker, job, monke
     assert (job.commit(), stable_offset(job.wire, "g", "t")) == (0, (0, 3))
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 def test_first_held_offsets_of_a_group_protect_their_topic(each_broker, job):
     """Otherwise the commit would append its records without its offsets, and the job would write them again."""
     store = each_broker.store
@@ -140,6 +146,7 @@ REFUSED = {
 }
 
 
+@pytest.mark.slow
 def test_changes_that_would_lose_held_records_are_refused(each_broker, job):
     for change in REFUSED.values():
         with pytest.raises(jjq.TopicInUse) as raised:
@@ -163,6 +170,8 @@ def test_refused_deletion_keeps_drafts_and_its_advice_works(each_broker, locatio
     assert job.commit() == Code.PRODUCER_FENCED
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 def test_operator_sees_and_aborts_a_transaction(location, serve, capsys):
     broker = serve(location, http=True, http_port=0)
     job = holding(broker)
@@ -196,6 +205,8 @@ def test_remote_abort_needs_admin_permission(serve, tmp_path):
         assert remote.abort_transaction("job")
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("by", ["producer", "successor", "consumer", "maintenance", "operator"])
 def test_decided_commit_is_completed(each_broker, job, by):
     interrupt_commit(job)
@@ -268,6 +279,8 @@ def test_commit_with_a_damaged_object_appends_nothing_and_can_be_aborted(broker,
     assert (broker.store.abort_transaction("job"), column(broker.store)) == (True, [1, 2])
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 def test_concurrent_connections_keep_each_partition_in_order(each_broker, monkeypatch):
     monkeypatch.setattr("jjq.engine.transactions.chunks.INLINE_BYTES", 5000)
     each_broker.store.create_topic("t", partitions=3)
@@ -300,6 +313,8 @@ def test_large_transaction_stays_out_of_memory_and_the_catalog(each_broker):
     assert topic.offsets()[0].end == 800
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("by", ["producer", "consumer", "maintenance", "deletion"])
 def test_timeout_aborts_and_fences(each_broker, job, by):
     store, held = each_broker.store, transactions_of(each_broker.store)
@@ -344,6 +359,7 @@ def test_redaction_waits_for_held_records_and_erases_them(broker, monkeypatch, t
     assert column(broker.store, "name") == [None, None, "n3", None]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("commits", [False, True])
 @pytest.mark.parametrize("spare_catalog", ["new", "updated"])
 def test_erased_record_leaves_no_copy_in_the_catalog_files(broker, tmp_path, monkeypatch, commits, spare_catalog):
@@ -363,6 +379,8 @@ def test_erased_record_leaves_no_copy_in_the_catalog_files(broker, tmp_path, mon
     assert (found.stdout, found.returncode) == (b"", 1)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("way", ["reset", "commit", "delete", "delete offsets"])
 def test_commit_does_not_undo_a_later_change_of_the_group(each_broker, job, way):
     asked = [{"name": "in", "partitions": [{"partition_index": 0}]}]
@@ -375,6 +393,7 @@ def test_commit_does_not_undo_a_later_change_of_the_group(each_broker, job, way)
     assert (job.commit(), stable_offset(job.wire, "g", "in")) == (0, (0, -1 if "delete" in way else 0))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("spilling")
 @pytest.mark.parametrize("is_decided", [False, True])
 def test_backup_has_a_transaction_only_if_its_commit_is_decided(broker, serve, tmp_path, is_decided):
@@ -391,6 +410,8 @@ def test_backup_has_a_transaction_only_if_its_commit_is_decided(broker, serve, t
     assert (job.commit(), column(broker.store)) == (0, [1, 2, 3, 4])
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("at_backup", ["unused", "open", "committed"])
 @pytest.mark.parametrize("since", ["nothing", "new epoch", pytest.param("two new epochs", marks=pytest.mark.slow)])
 def test_producer_that_outlives_a_restore_cannot_continue_its_transaction(broker, serve, tmp_path, at_backup, since):
@@ -418,6 +439,7 @@ def test_producer_that_outlives_a_restore_cannot_continue_its_transaction(broker
     assert (successor.commit(), restored.values("debits"), restored.values("credits")) == (0, [b"200"], [b"200"])
 
 
+@pytest.mark.slow
 def test_commit_of_a_transaction_that_a_restore_lost_is_not_acknowledged(broker, serve, tmp_path):
     job = holding(broker)
     assert job.commit() == 0
@@ -489,6 +511,7 @@ def test_first_commit_after_a_failover_fails_and_is_logged(broker, monkeypatch, 
     assert (aborted.abort(), restored.commit(), broker.values("t")) == (0, 0, [b"b"])
 
 
+@pytest.mark.slow
 def test_commits_leave_no_versions_and_routine_maintenance_removes_their_manifests(broker, tmp_path, monkeypatch):
     monkeypatch.setattr("jjq.directory.manifests.SWEEP_AFTER", 20)
     topic, job = broker.store.create_topic("t"), Transactor.started(broker.wire())

@@ -129,11 +129,13 @@ def violations(acknowledged, consumed, stored):
     return {name for name, failed in checks.items() if failed}
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kills", [1, pytest.param(8, marks=pytest.mark.exhaustive)])
 def test_records_are_stored_once_and_in_order(location, tmp_path, kills):
     brokers = 2 if isinstance(location, str) else 1
     assert violations(*run_history(location, tmp_path, brokers, kills)) == set()
 
 
+@pytest.mark.exhaustive
 def test_the_check_finds_duplicates_without_sequence_numbers(tmp_path):
     assert "duplicated" in violations(*run_history(tmp_path / "store", tmp_path, 1, 1, checked=False))

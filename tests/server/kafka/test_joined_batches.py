@@ -48,6 +48,7 @@ def answers(requests, frames):
     return [each["error_code"].name if "error_code" in each else each["base_offset"] for each in replies]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("schema", [None, {"id": int}])
 def test_joined_batches_keep_their_order_and_timestamps(each_broker, schema):
     each_broker.store.create_topic("t", schema=schema, timestamps="producer")

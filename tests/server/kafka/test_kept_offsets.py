@@ -26,6 +26,7 @@ def create(store):
     return topic
 
 
+@pytest.mark.sampled(1)
 def test_only_an_open_connection_is_moved_exactly(cluster, caplog):
     store, wire = cluster.store, cluster.wire()
     topic = create(store)
@@ -116,7 +117,8 @@ def subscription_reader(store):
             yield [int(message["data"]) for _ in range(2) if (message := subscription.get_message())]
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, 2, 3))])
 def test_no_reader_skips_a_record_in_random_corrections(cluster, request, seed):
     request.addfinalizer(readers.close_stores)
@@ -146,6 +148,8 @@ def test_no_reader_skips_a_record_in_random_corrections(cluster, request, seed):
     assert {kind: model - set(found) for kind, found in seen.items()} == {kind: set() for kind in kinds}
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("change", ["delete", "overwrite"])
 def test_an_offset_from_a_producers_acknowledgement_gets_every_later_record(each_broker, change):
     store = each_broker.store

@@ -70,6 +70,7 @@ def test_record_in_the_wrong_partition_is_refused(broker):
         assert codes == [0 if partition == right else Code.INVALID_RECORD for partition in range(4)]
 
 
+@pytest.mark.slow
 def test_a_consumer_gets_the_base_at_its_offsets(serve, tmp_path):
     broker = serve(tmp_path / "store", compact_history="1 hour")
     admin, config = (

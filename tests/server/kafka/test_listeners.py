@@ -58,6 +58,7 @@ def test_second_listener_needs_the_same_tokens(serve, tmp_path):
     assert broker.values("t") == [b"known"]
 
 
+@pytest.mark.slow
 def test_second_listener_needs_tls_if_the_first_does(serve, tmp_path):
     files = create_certificates(tmp_path / "tls")
     clients = second_listener(serve(second_kafka_port=free_port(), tls_cert=files.server, tls_key=files.server_key))

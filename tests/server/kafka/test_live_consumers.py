@@ -116,6 +116,8 @@ def counting_work():
     work["round_trips"] = costs.round_trips
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("writer", ["broker", "another process"])
 def test_a_record_costs_the_same_with_many_partitions_and_consumers(each_broker, own, elsewhere, writer, monkeypatch):
     for name in (
@@ -161,6 +163,8 @@ TYPED = pa.schema(
 )
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("timestamps", ["broker", "producer"])
 @pytest.mark.parametrize("schema", [None, TYPED], ids=["bytes", "typed"])
 def test_live_and_replayed_records_are_equal(each_broker, own, schema, timestamps):
@@ -187,6 +191,7 @@ def test_live_and_replayed_records_are_equal(each_broker, own, schema, timestamp
     assert fetched == consumer.records()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_without_notify")
 def test_a_repeated_batch_is_delivered_once_and_as_first_stored(each_broker, own, serve, location):
     create(own)
@@ -208,6 +213,7 @@ def test_a_read_that_ends_has_seen_every_acknowledged_write(each_broker, own, el
             assert read() == [b"%d" % number]
 
 
+@pytest.mark.slow
 def test_a_lost_notification_only_delays_a_delivery(each_broker, own, elsewhere, monkeypatch):
     monkeypatch.setattr(notification, "_SAFETY_POLL_S", 0.05)
     monkeypatch.setattr(notification._Watcher, "_deliver", lambda *_: None)
@@ -234,6 +240,8 @@ CHANGES = {
 }
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(6)
 @pytest.mark.usefixtures("_without_notify")
 @pytest.mark.parametrize("kind", ["kafka", "follow"])
 @pytest.mark.parametrize("change", CHANGES)
@@ -287,6 +295,8 @@ def test_a_live_consumer_notices_that_its_offset_was_reused(each_broker, own):
         subscriber.poll(timeout=60)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 def test_a_slow_consumer_reads_from_storage_and_returns(each_broker, own, monkeypatch):
     monkeypatch.setattr(tail_caches, "MEMORY_BYTES", 40_000)
     topic, values = create(own), [b"%1000d" % number for number in range(20)]
@@ -315,6 +325,7 @@ def test_a_token_that_is_revoked_during_a_live_fetch_gets_no_record(serve, tmp_p
     assert wire.is_closed()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("call", "successes"), [("pwrite", 0), ("datasync", 0), ("pwrite", 1)])
 def test_a_failed_write_is_never_delivered(broker, call, successes):
     topic, working, calls = create(broker.broker._store, sync="always"), getattr(files, call), []
@@ -350,6 +361,7 @@ def test_the_event_loop_serves_others_while_a_partition_is_locked(broker):
     assert consumer.fetch(LONG_MS) + consumer.fetch() == [b"b"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{"sync": "always"}, {"segment_rows": 3}], ids=["synced", "rolling"])
 def test_the_event_loop_never_syncs(broker, settings, monkeypatch):
     create(broker.store, **settings)

@@ -122,6 +122,7 @@ def test_lookup_of_one_partition_reads_no_other(each_broker, monkeypatch):
     assert read_partitions == {7}
 
 
+@pytest.mark.slow
 def test_lookup_of_one_partition_sees_a_changed_topic_at_once(each_broker, monkeypatch):
     monkeypatch.setattr("jjq.server.operations.topics._FRESH_S", 3600)
     store, wire = each_broker.store, each_broker.wire()

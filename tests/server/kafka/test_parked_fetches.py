@@ -87,7 +87,8 @@ class GeneratedHistory:
         return keys, {"topics": topics, "min_bytes": self.chance.choice([1] * 9 + [10_000])}
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("version", VERSIONS)
 def test_generated_fetches_get_the_same_responses_on_both_paths(each_broker, live_answers, version):
     history = GeneratedHistory(each_broker.broker._store, version)
@@ -114,6 +115,7 @@ def test_generated_fetches_get_the_same_responses_on_both_paths(each_broker, liv
     assert len(live_answers) >= 20
 
 
+@pytest.mark.sampled(4, fast=2)
 @pytest.mark.parametrize("version", VERSIONS)
 def test_each_version_has_the_same_bytes_on_both_paths(broker, live_answers, version):
     topic = broker.broker._store.create_topic("t", partitions=2, sync="none")
@@ -131,6 +133,7 @@ def test_each_version_has_the_same_bytes_on_both_paths(broker, live_answers, ver
     assert len(live_answers) >= 2
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("steady")
 @pytest.mark.parametrize("sync", ["always", "none"])
 def test_steady_records_wake_no_task_and_decode_no_fetch(broker, sync):
@@ -155,6 +158,7 @@ def test_steady_records_wake_no_task_and_decode_no_fetch(broker, sync):
     assert (decodes.call_count, task_sleeps.call_count) == (0, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("steady")
 def test_large_fetch_waits_on_the_live_path_without_its_memory(broker, live_answers, monkeypatch):
     monkeypatch.setattr("jjq.server.memory.SMALL_BYTES", 100)

@@ -31,6 +31,8 @@ def as_rows(columns):
     return list(zip(*lists, pairs, strict=True))
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("append_time", [False, True])
 @pytest.mark.parametrize("shape", ["random", "bare", "runs"])
 def test_arrays_encode_to_the_same_bytes(shape, append_time):
@@ -80,6 +82,7 @@ def fetch_all(wire, topic, count):
     return found
 
 
+@pytest.mark.sampled(1)
 def test_a_large_batch_comes_back_unchanged(each_broker):
     rows = random_records(random.Random(2), LARGE)
     each_broker.store.create_topic("t", timestamps="producer")
@@ -126,6 +129,7 @@ print("jjq.server.kafka.record_arrays" in sys.modules, "pandas" in sys.modules)
     assert subprocess.check_output([sys.executable, "-c", program], text=True).split() == ["True", "False"]
 
 
+@pytest.mark.slow
 def test_rounding_timestamps_does_not_import_pandas():
     """A live fetch does this on the event loop, where the import would delay every client."""
     program = """

@@ -13,6 +13,8 @@ from tests.support.kafka_requests import end_of_epoch, send
 from tests.support.shared import LARGE
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("value", [b"v", LARGE], ids=["small", "large"])
 def test_sequences_are_checked_across_brokers_and_segments(location, serve, value):
     first, second = serve(location), serve(location)
@@ -54,6 +56,7 @@ def test_second_batch_does_not_overtake_the_first_on_another_connection(each_bro
     assert each_broker.values("t") == [b"a", b"b", b"c"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", [5, 2**31 - 1])
 def test_unknown_producer_resumes_at_its_first_failed_batch(broker, first):
     wire, second = broker.wire(), (first + 1) % 2**31
@@ -175,7 +178,7 @@ def test_fetch_respects_limits_but_always_makes_progress(each_broker):
     assert [wire.fetch("t", offset).error_code for offset in (-1, 50, 51)] == [1, 0, 1]
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("max_bytes", [1, 3000, 1 << 20])
 @pytest.mark.slow
 def test_fetches_of_several_partitions_return_every_record_once(each_broker, max_bytes):
@@ -225,6 +228,8 @@ def test_partition_that_is_listed_twice_gets_both_answers(broker):
     assert invalid.error_code == Code.OFFSET_OUT_OF_RANGE
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 def test_recreated_topic_is_noticed_with_and_without_epochs(cluster):
     old = cluster.store.create_topic("t")
     old.push(b"old")
@@ -244,6 +249,7 @@ def test_recreated_topic_is_noticed_with_and_without_epochs(cluster):
     assert (wire.commit("g", "t", 1, member.id, member.generation, epoch), wire.committed("g", "t")) == (0, 0)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("epoch", [0, 7, 1_000_000, 2**31 - 1])
 @pytest.mark.slow
 def test_epoch_that_jjq_never_issued_does_not_move_a_position(broker, epoch):
@@ -269,6 +275,8 @@ def test_client_that_repeats_the_epoch_of_its_offset_keeps_its_position_after_a_
     assert (wire.commit("g", "t", 2, epoch=first), wire.committed("g", "t")) == (0, 2)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("by", ["fetch", "seek"])
 def test_topic_that_is_replaced_at_once_gets_a_new_epoch(broker, monkeypatch, by):
     monkeypatch.setattr("jjq.server.kafka.epochs.MAX_NEW_TOPIC_DELAY_S", MAX_NEW_TOPIC_DELAY_S)

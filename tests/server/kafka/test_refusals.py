@@ -69,6 +69,7 @@ def test_requests_are_retried_while_the_database_is_read_only(database, bucket, 
     assert (wire.produce("t", batch([b"a"])).base_offset, wire.commit("g", "t", 1)) == (0, 0)
 
 
+@pytest.mark.slow
 def test_refused_batches_are_counted_by_topic_and_logged_at_a_limited_rate(serve, caplog, monkeypatch):
     monkeypatch.setattr("jjq.server.kafka.refusals._INTERVAL_S", 3600)
     monkeypatch.setattr("jjq.server.kafka.refusals._MAX_SERIES", 1)
@@ -88,6 +89,7 @@ def test_refused_batches_are_counted_by_topic_and_logged_at_a_limited_rate(serve
     assert "campaign" in logged.message
 
 
+@pytest.mark.slow
 def test_a_refusal_is_counted_once_if_its_request_moves_to_a_thread(serve, monkeypatch):
     monkeypatch.setattr("jjq.server.operations.topics._FRESH_S", 3600)
     broker = serve(http=True, http_port=0)
@@ -113,6 +115,7 @@ def throttled(serve):
     return broker
 
 
+@pytest.mark.slow
 def test_throttled_requests_are_refused_before_they_time_out(throttled):
     wire = throttled.wire()
     wire.send_together([("Produce", None, produce_fields("t", batch([b"late"])) | {"timeout_ms": 20})] * 3)
@@ -121,6 +124,7 @@ def test_throttled_requests_are_refused_before_they_time_out(throttled):
     assert throttled.values("t")[300:] == [b"resent"]
 
 
+@pytest.mark.exhaustive
 def test_throttled_request_of_a_client_that_left_is_dropped_unless_it_expects_no_reply(throttled):
     for acks in (1, 0):
         wire = throttled.wire()

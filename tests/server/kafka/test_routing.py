@@ -50,6 +50,8 @@ WRITES = {
 }
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("is_remote", [False, True])
 def test_open_handles_refuse_the_hash_and_accept_a_partition(location, serve, is_remote):
     port = free_port()
@@ -78,6 +80,7 @@ def test_open_handles_refuse_the_hash_and_accept_a_partition(location, serve, is
     handles["keyless"].push_many([b"keyless"], keys=[None])
 
 
+@pytest.mark.sampled(1)
 def test_refusal_follows_the_policy_and_the_partition_count(each_broker):
     store = each_broker.store
     topic = store.create_topic("t")
@@ -101,6 +104,7 @@ def test_records_without_keys_cause_no_refusal(broker):
     assert topic.delete(KEY).partition == partition_of(KEY, 4)
 
 
+@pytest.mark.slow
 def test_correction_beside_the_first_kafka_key_keeps_the_refusal(broker):
     store = broker.store
     store.create_topic("t", partitions=4, cleanup_policy="compact").push_many([b"1", b"2"], keys=["a", "b"])

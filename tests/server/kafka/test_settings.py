@@ -212,6 +212,7 @@ def test_log_directories_have_the_size_of_each_partition(each_broker):
     assert sizes([{"topic": "t", "partitions": [1, 9]}, {"topic": "none", "partitions": [0]}]) == {("t", 1): size}
 
 
+@pytest.mark.slow
 def test_log_directories_include_a_topic_that_is_corrected_meanwhile(broker, monkeypatch):
     broker.store.create_topic("t").push_many(list("abc"))
     unused = erase_before(monkeypatch, jjq.Topic, "describe", broker.store, ["value = 'a'", "value = 'b'"])
@@ -220,6 +221,7 @@ def test_log_directories_include_a_topic_that_is_corrected_meanwhile(broker, mon
     assert unused == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [4, 1000])
 def test_compacted_topic_refuses_records_without_a_key(broker, count):
     wire = broker.wire()

@@ -57,6 +57,7 @@ def stalled(monkeypatch, wires, partitions):
     assert outcome(wires[0]) == 1
 
 
+@pytest.mark.slow
 def test_waiting_connections_and_their_later_requests_share_a_sync(broker, wires, monkeypatch):
     with stalled(monkeypatch, wires, [0, 0, 0]) as syncs:
         wires[1].send("Produce", **produce_fields("t", batch([b"later"])))
@@ -83,6 +84,7 @@ def test_a_failed_partition_fails_only_its_own_batches(broker, wires, monkeypatc
     assert sorted(broker.values("t")) == [b"1", b"3", *[b"first"] * 4, b"slow"]
 
 
+@pytest.mark.slow
 def test_generated_requests_get_the_same_results_as_in_threads_of_their_own(broker, wires, monkeypatch):
     def results(topic):
         draw, sent = random.Random(1), []
@@ -106,6 +108,7 @@ def test_generated_requests_get_the_same_results_as_in_threads_of_their_own(brok
     assert set(shared[0]) == {True, "OUT_OF_ORDER_SEQUENCE_NUMBER"}
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux" or os.sched_getscheduler(0) != 0, reason="needs Linux's default scheduling")
 def test_the_loop_and_the_writer_share_a_core_only_while_batches_arrive(serve, monkeypatch):
     for name, value in ("_TICK_S", 0.05), ("_MIN_BATCHES", 1), ("_MIN_LOAD", 0):

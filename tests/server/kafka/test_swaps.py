@@ -11,6 +11,8 @@ from tests.support.kafka import deliver, fetch_fields, poll, records_in, until
 from tests.support.kafka_requests import begin_lineage, end_of_epoch, ids, send
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 def test_idempotent_producer_continues_after_a_revert(cluster):
     store, wire = cluster.store, cluster.wire()
 
@@ -27,6 +29,8 @@ def test_idempotent_producer_continues_after_a_revert(cluster):
     assert cluster.values("t") == [b"0", b"2"]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("after", ["restore", "repair"])
 def test_epoch_grows_with_every_swap_and_later_lineage(cluster, after):
     store, wire = cluster.store, cluster.wire()
@@ -43,6 +47,8 @@ def test_epoch_grows_with_every_swap_and_later_lineage(cluster, after):
     assert [end_of_epoch(wire, epoch) for epoch in epochs] == [3, 3, 4, 5]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 def test_revert_long_after_a_restore_does_not_move_the_epoch_back(cluster):
     store, wire = cluster.store, cluster.wire()
     store.create_topic("t").push(b"a")
@@ -88,6 +94,7 @@ def test_partitions_keep_their_leaders_when_their_topic_is_replaced(two_brokers)
     assert [len(set(ids)) for ids in leaders] == [2]
 
 
+@pytest.mark.slow
 def test_batch_that_was_stored_through_another_connection_does_not_block_its_producer(broker):
     store, first, second = broker.store, broker.wire(), broker.wire()
     store.create_topic("t")
@@ -113,7 +120,7 @@ def test_librdkafka_producer_continues_in_every_partition_after_a_revert(two_bro
     assert sorted(two_brokers.values("t")) == [b"a"] * 16 + [b"c"] * 16
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_idle_kafka_python_consumer_notices_a_swap_while_it_was_disconnected(serve, monkeypatch):
     monkeypatch.setattr(
         "jjq.server.kafka.epochs.MAX_NEW_TOPIC_DELAY_S", 2.0
@@ -130,6 +137,7 @@ def test_idle_kafka_python_consumer_notices_a_swap_while_it_was_disconnected(ser
     assert poll(consumer, 1)[0].value == b"a"
 
 
+@pytest.mark.sampled(fast=2)
 @pytest.mark.parametrize(
     ("name", "version", "offset", "first"),
     [
@@ -161,6 +169,8 @@ def test_empty_fetch_repeats_the_epoch_only_for_a_client_that_would_forget_it(br
     assert (found and (found.leader_epoch, found.next_offset, list(found))) == expected
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("has_group", [False, True])
 def test_sequences_survive_a_correction(each_broker, has_group):
     store, wire = each_broker.store, each_broker.wire()
@@ -176,6 +186,8 @@ def test_sequences_survive_a_correction(each_broker, has_group):
     assert each_broker.values("t") == [b"0", b"2", b"3"]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 def test_a_group_keeps_its_offset_topic_id_and_epoch_through_corrections(cluster):
     store, wire, behind = cluster.store, cluster.wire(), cluster.wire()
     topic = store.create_topic("t")

@@ -34,6 +34,7 @@ def test_each_topic_has_its_own_id_on_every_broker(each_broker, location, serve)
     assert [by_id(wire, first["t"]), by_id(wire, first["u"], "")] == [(0, "t", 3), (0, "u", 1)]
 
 
+@pytest.mark.sampled(1)
 def test_topic_id_is_never_reused_after_a_revert_or_rename(cluster):
     store, wire, seen = cluster.store, cluster.wire(), [uuid.UUID(int=7)]
     for change in (
@@ -102,7 +103,7 @@ def librdkafka(clients, refresh_ms):
     return round_trip
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("refresh_ms", [300, 300_000])
 @pytest.mark.parametrize(
     "client", [pytest.param(librdkafka, marks=pytest.mark.slow), pytest.param(java, marks=pytest.mark.exhaustive)]

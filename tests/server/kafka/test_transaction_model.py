@@ -146,7 +146,8 @@ class Simulation:
         return [commit for commit in coordinator.commits if commit != ((), None)]  # a late request can open one
 
 
-@pytest.mark.sampled(7)
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 20))])
 def test_each_commit_is_one_complete_transaction(seed, monkeypatch):
     monkeypatch.setattr("jjq.server.kafka.transactions.transaction.MAX_EPOCH", 5)

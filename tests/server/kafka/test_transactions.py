@@ -35,6 +35,8 @@ def transactional(broker):
     return producer
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("protocol", ["classic", pytest.param("consumer", marks=pytest.mark.slow)])
 def test_librdkafka_commits_records_and_offsets_together(cluster, protocol):
     source, target = cluster.store.create_topic("t"), cluster.store.create_topic("out", partitions=8)
@@ -70,6 +72,8 @@ def test_librdkafka_is_fenced_by_its_successor(broker):
     assert (found.key(), found.value(), found.timestamp()[1], found.headers()) == (b"k", b"new", 1234, [("h", b"1")])
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("count", [3, 300])
 @pytest.mark.parametrize("kind", ["bytes", "schema", "key"])
 def test_transaction_stores_what_a_plain_producer_does(each_broker, kind, count):
@@ -139,6 +143,8 @@ def test_abandoned_end_does_not_end_the_next_transaction(each_broker, job):
     assert each_broker.values("t") == [b"a", b"b"]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("is_repeated", [True, False])
 def test_abandoned_offsets_do_not_join_the_next_transaction(each_broker, job, is_repeated):
     offsets = job.but(wire=each_broker.wire())
@@ -174,6 +180,7 @@ def test_client_that_is_known_to_retry_confirms_its_own_request(broker, repeatin
     assert [repeating.commit(), repeating.commit()] == [Code.CONCURRENT_TRANSACTIONS, 0]
 
 
+@pytest.mark.slow
 def test_request_on_a_closed_connection_is_not_repeated(broker, repeating, monkeypatch):
     monkeypatch.setattr(retries, "PAUSE_S", 0.25)
     server, abandoned = broker.broker._servers["kafka"], broker.wire()
@@ -184,6 +191,7 @@ def test_request_on_a_closed_connection_is_not_repeated(broker, repeating, monke
     assert (broker.values("t"), repeating.describe().transaction_state) == ([], "Ongoing")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["commit", "send_offset"])
 def test_stalled_request_is_not_repeated_for_a_later_transaction(broker, repeating, monkeypatch, kind):
     """The client has given up, but a network partition keeps the end of its connection from the broker."""
@@ -253,6 +261,7 @@ def test_id_needs_write_permission_on_its_topics(broker):
     assert broker.values("t") == [b"a"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_offsets", [False, True])
 def test_id_without_records_is_kept_from_tokens_for_other_topics(broker, has_offsets):
     broker.store.create_topic("in")

@@ -29,6 +29,8 @@ def end_waiting(broker, wire):
     return reply.error_code, [record.value for record in records_in(reply.records or b"")]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("is_live", [False, True])
 def test_redacted_value_is_not_sent(each_broker, is_live):
     wire = start_waiting(each_broker, is_live=is_live)
@@ -36,6 +38,7 @@ def test_redacted_value_is_not_sent(each_broker, is_live):
     assert end_waiting(each_broker, wire) == (0, [None, bytes(MIN_BYTES)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_live", [False, True])
 def test_trimmed_record_is_not_sent(each_broker, is_live):
     wire = start_waiting(each_broker, is_live=is_live)

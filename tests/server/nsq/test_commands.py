@@ -15,6 +15,8 @@ from tests.support.nsq import RESPONSE, Client, NsqBroker, identify, mpub, port_
 pytestmark = pytest.mark.sampled(fast=1)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("topic", ["events", "_t", ".t", "-t"])
 def test_pipelined_publishes_keep_their_order(broker: NsqBroker, topic: str) -> None:
     client, large = broker.connect(), bytes(range(256)) * 10_000
@@ -25,6 +27,7 @@ def test_pipelined_publishes_keep_their_order(broker: NsqBroker, topic: str) -> 
     assert [client.message().body for _ in range(5)] == broker.values(topic)
 
 
+@pytest.mark.slow
 def test_json_bodies_are_rows_of_a_typed_topic(broker: NsqBroker) -> None:
     topic = broker.store.create_topic("t", schema=pa.schema([("n", pa.int64()), ("d", pa.decimal128(20, 2))]))
     client = broker.connect()
@@ -79,6 +82,7 @@ def test_ids_differ_between_partitions_and_belong_to_one_connection(broker: NsqB
     until(lambda: broker.store.channel("t", "c").counts().acked == 2)
 
 
+@pytest.mark.slow
 def test_requeue_has_no_attempt_limit_and_delays_apply(broker: NsqBroker) -> None:
     client = broker.connect()
     assert client.call(b"DPUB t 3600000\n" + sized(b"later")) == client.call(b"DPUB t 20\n" + sized(b"soon")) == b"OK"
@@ -123,6 +127,7 @@ def test_sampling_finishes_the_skipped_messages(broker: NsqBroker) -> None:
     assert 0 < counts.in_flight < 300
 
 
+@pytest.mark.slow
 def test_only_the_first_durable_channel_gets_the_backlog(broker: NsqBroker) -> None:
     producer = broker.connect()
     producer.call(pub("t", b"old"))
@@ -167,6 +172,7 @@ def test_pausing_and_deleting_reach_a_waiting_consumer(broker: NsqBroker) -> Non
     assert client.fatal() == "E_SUB_FAILED"
 
 
+@pytest.mark.slow
 def test_stopping_returns_messages_in_flight(broker: NsqBroker) -> None:
     client = broker.connect()
     client.call(pub("t", b"x"))

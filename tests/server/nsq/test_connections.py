@@ -35,6 +35,7 @@ def test_negotiation_declines_compression(serve: Serve) -> None:
     assert client.call(pub("t", b"x")) == b"OK"
 
 
+@pytest.mark.slow
 def test_fatal_errors(serve: Serve) -> None:
     broker = serve(max_record_bytes=1024, max_request_bytes=4096, auto_create=False)
     broker.store.create_topic("t")
@@ -60,6 +61,7 @@ def test_fatal_errors(serve: Serve) -> None:
     assert broker.values("t") == []
 
 
+@pytest.mark.slow
 def test_a_client_still_sending_an_oversized_body_gets_the_error(serve: Serve) -> None:
     assert serve().connect().fatal(pub("t", bytes(20 << 20))) == "E_BAD_MESSAGE"
 
@@ -79,6 +81,7 @@ def test_an_unfinished_handshake_times_out(serve: Serve, monkeypatch: pytest.Mon
     assert serve().connect(b"").input.read() == b""
 
 
+@pytest.mark.slow
 def test_connection_subscription_and_rate_limits(serve: Serve) -> None:
     broker = serve(max_connections=2, max_subscriptions=1, token_records_per_s=1)
     idle, first = broker.connect(b""), broker.connect().subscribe("t", "c", 0)
@@ -90,6 +93,7 @@ def test_connection_subscription_and_rate_limits(serve: Serve) -> None:
     assert first.fatal(pub("t", b"x")) == "E_PUB_FAILED"
 
 
+@pytest.mark.slow
 def test_a_consumer_that_does_not_read_leaves_the_backlog_to_others(serve: Serve) -> None:
     broker = serve(buffer_bytes=1 << 16)
     broker.store.create_topic("t").push_many([bytes(1 << 19)] * 60)
@@ -101,6 +105,7 @@ def test_a_consumer_that_does_not_read_leaves_the_backlog_to_others(serve: Serve
     assert len(ids | {slow.message().id for _ in range(39)}) == 60
 
 
+@pytest.mark.slow
 def test_tokens(serve: Serve, tmp_path: Path) -> None:
     secret = create_token_secret(tmp_path / "store", "app", read="in*", write="out")
     broker = serve()
@@ -124,6 +129,7 @@ def test_tokens(serve: Serve, tmp_path: Path) -> None:
     assert clients[3].fatal() == "E_AUTH_FAILED"
 
 
+@pytest.mark.slow
 def test_tls_is_required_once_configured(serve: Serve, tmp_path: Path) -> None:
     files = create_certificates(tmp_path / "tls")
     broker = serve(tls_cert=files.server, tls_key=files.server_key, tls_client_ca=files.authority)

@@ -3,6 +3,8 @@
 import fcntl
 import threading
 
+import pytest
+
 from jjq.engine.channels.open_channels import open_channels
 from jjq.engine.channels.reader import ChannelReader
 from jjq.server.nsq.session import NsqSession
@@ -27,6 +29,7 @@ def test_ready_consumers_fail_alone(broker):
     assert [consumer.message().body for consumer in consumers[1:]] == [b"second"] * 5
 
 
+@pytest.mark.slow
 def test_a_consumer_that_waits_for_storage_holds_up_no_other(broker, monkeypatch):
     producer, (slow, fast) = subscribed(broker, 2)
     assert producer.call(pub("t", b"second")) == b"OK"
@@ -48,6 +51,7 @@ def test_a_consumer_that_waits_for_storage_holds_up_no_other(broker, monkeypatch
     assert [slow.message().body for _ in range(2)] == [b"second", b"third"]
 
 
+@pytest.mark.slow
 def test_a_deferred_fin_delays_no_message_and_survives_a_disconnection(broker, monkeypatch):
     producer, [consumer] = subscribed(broker, 1)
     monkeypatch.setattr("jjq.engine.channels.owner.ACK_DELAY_S", 3600)
@@ -62,6 +66,7 @@ def test_a_deferred_fin_delays_no_message_and_survives_a_disconnection(broker, m
     assert (channel.counts().acked, channel.counts().returned) == (21, 0)
 
 
+@pytest.mark.slow
 def test_small_unsynced_pushes_need_no_thread_and_never_block_the_loop(broker, monkeypatch):
     monkeypatch.setattr("jjq.server.operations.topics._FRESH_S", 3600)
     locked, _ = (broker.store.create_topic(name, sync="none", max_record_bytes=1024) for name in ("locked", "t"))
@@ -86,6 +91,7 @@ def until_queued(broker, count):
     until(lambda: sum(len(owner._dispatch_state.queue) for owner in owners.values()) == count)
 
 
+@pytest.mark.slow
 def test_ready_consumers_of_a_channel_take_turns(broker):
     producer, consumers = broker.connect(), []
     for count in range(1, 5):

@@ -28,6 +28,7 @@ def test_discovery(broker: NsqBroker) -> None:
     assert get("/info").json()["tcp_port"] == broker.port
 
 
+@pytest.mark.slow
 def test_stats(broker: NsqBroker) -> None:
     def stats(query: str = "") -> dict:
         return broker.http.get(f"/stats?format=json{query}").json()

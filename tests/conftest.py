@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
 
 from tests.support.tiers import by_tier
 
@@ -21,8 +22,6 @@ from tests.support.tiers import by_tier
 _HELPERS = {f"tests.support.{path.stem}" for path in Path(__file__).with_name("support").glob("*.py")}
 pytest.register_assert_rewrite(*_HELPERS - sys.modules.keys())
 pytest_plugins = ["tests.support.cli", "tests.support.service_fixtures", "tests.support.shared"]
-
-TESTS = Path(__file__).parent
 
 # These directories run after all others, so that a simple mistake shows before Spark starts.
 RUN_LAST = ("property", "crash", "spark")
@@ -54,6 +53,10 @@ def _configure_hypothesis() -> None:
     is_fixed = by_tier(default=True, full=False)
     settings.register_profile("jjq", UNTIMED, max_examples=examples, derandomize=is_fixed, print_blob=True)
     settings.load_profile("jjq")
+    if is_fixed:
+        # Hypothesis also draws the constants of all imported source files. The examples would change with each commit
+        # and each selection of tests, and a new checkout would first spend seconds to parse the files.
+        providers._get_local_constants = lambda: providers._local_constants
 
 
 def _configure_temporary_directory(config: pytest.Config) -> None:
@@ -111,8 +114,8 @@ def pytest_collection_finish() -> None:
 
 def _directory(item: pytest.Item) -> str:
     """The test's directory under tests/, or "" if the test is at the top level or outside tests/."""
-    parts = item.path.relative_to(TESTS).parts if item.path.is_relative_to(TESTS) else ()
-    return parts[0] if len(parts) > 1 else ""
+    parts = item.nodeid.partition("::")[0].split("/")
+    return parts[1] if len(parts) > 2 and parts[0] == "tests" else ""
 
 
 # Runs first so that -m, which deselects in the same hook, sees the `crash` marker.

@@ -113,6 +113,16 @@ def test_samples_cover_each_value_and_ignore_the_seed_and_other_filters(tmp_path
     assert collect(tmp_path, "-k", "grid and 4")["grid"] == [case for case in selected["grid"] if "4" in case]
 
 
+def test_sample_ignores_the_order_of_the_parameters(tmp_path: Path) -> None:
+    """The order changes when a path on the command line makes pytest load a `conftest.py` earlier."""
+    lines = SUITE.splitlines()
+    at = lines.index('@pytest.mark.parametrize("digit", "1234")')
+    lines[at : at + 2] = lines[at + 1], lines[at]
+    (tmp_path / "test_swapped.py").write_text("\n".join(lines))
+    swapped = collect(tmp_path, "test_swapped.py")["grid"]
+    assert {case[::-1] for case in swapped} == set(collect(tmp_path, "test_suite.py")["grid"])
+
+
 def test_only_the_last_tier_has_a_new_seed_which_repeats_its_run(tmp_path: Path) -> None:
     def draw(*arguments: str) -> tuple[str, str]:
         output = run(tmp_path, "-p_hypothesis_pytestplugin", "test_seed.py", *arguments, expected=FAILED)

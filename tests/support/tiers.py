@@ -17,6 +17,7 @@ that `--lf` repeats.
 Only `--all` changes what a test does: it has larger sizes, and a new seed unless `--sample-seed` gives one.
 """
 
+import hashlib
 import random
 import re
 import zlib
@@ -149,7 +150,7 @@ def pytest_report_header(config: pytest.Config) -> str:
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, exitstatus: int, config: pytest.Config) -> None:
     if _tier == "all" and exitstatus == pytest.ExitCode.TESTS_FAILED:
-        terminalreporter.line(f"To repeat the failures, pass --all --lf --sample-seed={config.option.sample_seed}")
+        terminalreporter.line(f"To repeat this run, pass --all --sample-seed={config.option.sample_seed}")
 
 
 @pytest.hookimpl(wrapper=True)
@@ -208,9 +209,7 @@ def _mark_unsampled_cases(
     if not hasattr(cases[0], "callspec"):  # a module's marker also reaches its tests without parameters
         return
     tiers = {case: tier_of(case) for case in cases}
-    candidates = [case for case in cases if tiers[case] != "all"]
-    # Seeded by the function's name, so that moving a file does not change the sample.
-    random.Random(cases[0].originalname).shuffle(candidates)
+    candidates = sorted((case for case in cases if tiers[case] != "all"), key=_shuffled_position)
     quick_cases = [case for case in candidates if tiers[case] == "fast"]
     core_cases = [case for case in candidates if tiers[case] == "core"]
 
@@ -229,12 +228,22 @@ def _mark_unsampled_cases(
             case.add_marker(pytest.mark.exhaustive)
 
 
+def _shuffled_position(case: pytest.Function) -> bytes:
+    """Ignores the file, and the order of the parameters, which depends on the paths that pytest was given."""
+    return hashlib.sha256(repr([case.originalname, sorted(case.callspec.id.split("-"))]).encode()).digest()
+
+
+def _parameter_values(case: pytest.Function) -> list[tuple[str, object]]:
+    """Return each parameter's name and value. An object may be unhashable, so its identity stands for it."""
+    parameters = case.callspec.params.items()
+    return [(name, value if isinstance(value, str | int | float) else id(value)) for name, value in parameters]
+
+
 def _extend_sample(
     chosen: list[pytest.Function], candidates: list[pytest.Function], count: int, each: str | None
 ) -> None:
     """Add candidates until `count` cases are chosen, preferring the parameter values that were used least so far."""
-    # The parts of the ID stand for the values, which need not be hashable or comparable.
-    values = {case: list(enumerate(case.callspec.id.split("-"))) for case in (*chosen, *candidates)}
+    values = {case: _parameter_values(case) for case in (*chosen, *candidates)}
     uses = Counter(value for case in chosen for value in values[case])
     remaining = [case for case in candidates if case not in chosen]
     covered = [case.callspec.params[each] for case in chosen] if each else []

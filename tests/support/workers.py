@@ -41,7 +41,7 @@ def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, A
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems() -> Generator[None, Any, Any]:
-    """Hypothesis parses every module for constants here. Only the first process needs to, because it saves them."""
+    """With --all, Hypothesis parses every module for constants here. The first process saves them for the others."""
     with _in_turn(Path(__file__)):
         return (yield)
 

@@ -19,7 +19,7 @@ from tests.bench.memory import peak
 from tests.bench.run import Run, percentile, seconds
 from tests.bench.shared import needs_servers, shared_store
 from tests.bench.table import Row, at_most
-from tests.compat.harness import V0_17, run_python
+from tests.compat.harness import LATEST, run_python
 
 STEPS = 40  # pushes, each followed by maintenance
 LOOKUPS = 2000
@@ -205,7 +205,7 @@ def table_release(run: Run, kind: str) -> list[Row]:
     count = run.scaled(250_000, 5000) if kind == "single" else run.scaled(10_000_000, 40_000)
     ours, theirs = {}, {}
     with run.place() as source, run.place() as new, run.place() as old:
-        released = os.environ | {"PYTHONPATH": V0_17.export(source)["PYTHONPATH"]}
+        released = os.environ | {"PYTHONPATH": LATEST.export(source)["PYTHONPATH"]}
         run_python("-m", "compileall", "-q", source)
         rounds = run.amount(5, 1)
         for step in ("load", "build", *("sum", "get", "get_many") * rounds, "change", *("feed",) * rounds):
@@ -216,7 +216,12 @@ def table_release(run: Run, kind: str) -> list[Row]:
     table = f"{count:,} keys from single pushes" if kind == "single" else f"{count:,} {kind} keys"
     return [
         Row(
-            f"{what}, {table}", "release 0.17.0", "B" if "size" in what else "s", ours[what], theirs[what], at_most(1.3)
+            f"{what}, {table}",
+            f"release {LATEST}",
+            "B" if "size" in what else "s",
+            ours[what],
+            theirs[what],
+            at_most(1.3),
         )
         for what in ours
     ]

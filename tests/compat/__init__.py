@@ -11,5 +11,5 @@ as a cursor, and a new event in a stream. `intended_changes.py` lists the except
 To pin more behaviour, add a step to a probe and run `python -m tests.compat.record VERSION NAME`. Probes must run on
 the last release, so they use only its module paths. Do not edit the recordings by hand.
 
-To let a release write a store or a checkpoint during a test, use `V0_17.python(...)`.
+To let a release write a store or a checkpoint during a test, use `V0_18.python(...)`.
 """

@@ -6,6 +6,7 @@ from pathlib import Path
 import pyarrow as pa
 
 import jjq
+from tests.compat.harness import V0_18, Release
 
 POLLS = 110  # more than the list of versions keeps for feeds
 
@@ -16,7 +17,7 @@ def commits(topic: jjq.Topic, **options) -> list[list]:
     return sorted(map(list, zip(*(column.to_pylist() for column in columns), strict=True)))
 
 
-def fill(location: str, directory: Path) -> None:
+def fill(location: str, directory: Path, release: Release) -> None:
     """`marked` and `unmarked` have the IDs 0 to 5, and no consumers. `commits.json` has what the release's feeds gave."""
     with jjq.open(location, maintenance=False) as store:
         keyed = store.create_topic("keyed", schema={"id": int}, key="id", partitions=2)
@@ -30,4 +31,5 @@ def fill(location: str, directory: Path) -> None:
         (directory / "commits.json").write_text(json.dumps({topic.name: commits(topic) for topic in (keyed, late)}))
         for name in ("marked", "unmarked"):
             store.create_topic(name, schema={"id": int}).push_many([{"id": number} for number in range(6)])
-        store.topic("marked").keep_offsets()
+        if release < V0_18:  # since then, every topic keeps its offsets
+            store.topic("marked").keep_offsets()

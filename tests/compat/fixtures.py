@@ -19,7 +19,10 @@ import pyarrow as pa
 import jjq
 from tests.compat import (
     added_key_fixture,
+    aliased_fixture,
+    bitmap_fixture,
     continued_fixture,
+    corrected_feed_fixture,
     corrected_fixture,
     counted_fixture,
     feed_fixture,
@@ -114,9 +117,10 @@ def write_catalog_checkpoint(directory: Path, release: Release) -> None:
 
 def write_spark_4_0_checkpoint(directory: Path, release: Release) -> None:
     """A catalog's stream, whose limits come from the Java adapter before Spark 4.2."""
-    from tests.support.installs import pyspark
+    from tests.support.installs import java_environment, pyspark
 
-    with mock.patch.dict(os.environ, PYTHONPATH=f"{os.environ['PYTHONPATH']}{os.pathsep}{pyspark('4.0.0')}"):
+    python_path = f"{os.environ['PYTHONPATH']}{os.pathsep}{pyspark('4.0.0')}"
+    with mock.patch.dict(os.environ, java_environment("4.0.0"), PYTHONPATH=python_path):
         assert run_python("-c", "import pyspark; print(pyspark.__version__)").strip() == "4.0.0"
         copy_numbers(directory, "catalog")
     pack(release, "spark_4_0_checkpoint", directory)
@@ -232,6 +236,77 @@ def write_failed_start_checkpoints(directory: Path, release: Release) -> None:
     pack(release, "failed_start_checkpoints", directory)
 
 
+def write_corrected_checkpoints(directory: Path, release: Release) -> None:
+    """Three queries have read a table without a key that had the numbers 0 to 3 in version 1, and then 4 and 5.
+
+    Then 1 was deleted, 6 arrived, 2 was deleted and 7 arrived. `from_version` has passed all that. The feed
+    `before_correction` failed while it read the first replaced topic, and `in_correction` failed in the first delete.
+    """
+    jobs = {job: directory / job for job in ("from_version", "before_correction", "in_correction")}
+    for folder in jobs.values():
+        with jjq.open(folder / "store", maintenance=False) as store:
+            source = store.create_topic("source", schema={"number": int}, history="36500 days")
+            for batch_id, numbers in enumerate([range(4), range(4, 6)]):
+                source.push_table(pa.table({"number": numbers}), writer_id="loader", batch_id=batch_id)
+            for deleted, added in ((1, 6), (2, 7)):
+                store.delete_rows("source", f"number = {deleted}")
+                store.topic("source").push({"number": added})
+    run_python("-m", "tests.compat.probes.query", *(f"{job}={folder}" for job, folder in jobs.items()))
+    offsets = {job: last_planned_offsets(folder / "checkpoint") for job, folder in jobs.items()}
+    assert "starting_version" in offsets["from_version"], offsets
+    assert "version" in offsets["before_correction"]["topics"]["source"], offsets
+    assert offsets["in_correction"]["since"]["source"]["id"] != offsets["in_correction"]["topics"]["source"]["id"]
+    pack(release, "corrected_checkpoints", directory)
+
+
+def last_planned_offsets(checkpoint: Path) -> dict:
+    entry = max((checkpoint / "offsets").glob("[0-9]*"), key=lambda path: int(path.name))
+    return json.loads(entry.read_text(encoding="utf-8").splitlines()[-1])
+
+
+def write_corrected_feed_store(directory: Path, release: Release) -> None:
+    corrected_feed_fixture.fill(str(directory / "store"), directory)
+    pack(release, "corrected_feed_store", directory)
+
+
+def write_corrected_feed_shared_store(directory: Path, release: Release) -> None:
+    with backed_up(directory) as url:
+        corrected_feed_fixture.fill(url, directory)
+    pack(release, "corrected_feed_shared_store", directory)
+
+
+def write_aliased_store(directory: Path, release: Release) -> None:
+    aliased_fixture.fill(str(directory / "store"), cold_store=directory / "bucket")
+    assert len(list(directory.glob("bucket/*/manifests/*.json"))) == 2
+    pack(release, "aliased_store", directory, names_itself=True)
+
+
+def write_aliased_shared_store(directory: Path, release: Release) -> None:
+    with backed_up(directory) as url:
+        aliased_fixture.fill(url)
+    pack(release, "aliased_shared_store", directory)
+
+
+def write_bitmap_store(directory: Path, release: Release) -> None:
+    bitmap_fixture.fill(str(directory / "store"))
+    pack(release, "bitmap_store", directory)
+
+
+def write_erasure_store(directory: Path, release: Release) -> None:
+    from tests.compat.erasure_fixture import fill
+
+    fill(str(directory / "store"))
+    pack(release, "erasure_store", directory)
+
+
+def write_erasure_shared_store(directory: Path, release: Release) -> None:
+    from tests.compat.erasure_fixture import fill
+
+    with backed_up(directory) as url:
+        fill(url)
+    pack(release, "erasure_shared_store", directory)
+
+
 def write_added_key_store(directory: Path, release: Release) -> None:
     added_key_fixture.fill(str(directory / "store"))
     pack(release, "added_key_store", directory)
@@ -289,13 +364,13 @@ def write_revived_shared_store(directory: Path, release: Release) -> None:
 
 
 def write_feed_store(directory: Path, release: Release) -> None:
-    feed_fixture.fill(str(directory / "store"), directory)
+    feed_fixture.fill(str(directory / "store"), directory, release)
     pack(release, "feed_store", directory)
 
 
 def write_feed_shared_store(directory: Path, release: Release) -> None:
     with backed_up(directory) as url:
-        feed_fixture.fill(url, directory)
+        feed_fixture.fill(url, directory, release)
     pack(release, "feed_shared_store", directory)
 
 
@@ -378,6 +453,13 @@ def write_transaction_shared_store(directory: Path, release: Release) -> None:
     with backed_up(directory) as url:
         fill(url, directory)
     pack(release, "transaction_shared_store", directory)
+
+
+def write_owned_transaction_store(directory: Path, release: Release) -> None:
+    from tests.compat.transaction_fixture import fill_with_tokens
+
+    fill_with_tokens(directory / "store", directory)
+    pack(release, "owned_transaction_store", directory)
 
 
 def write_cold_store(directory: Path, release: Release) -> None:

@@ -33,6 +33,8 @@ FIXTURES = {
         *("json_store", "json_shared_store", "revived_store", "revived_shared_store"),
         *("added_key_store", "added_key_shared_store", "counted_store", "counted_shared_store"),
         *("partition_by_checkpoints", "further_column_checkpoint", "failed_start_checkpoints"),
+        *("corrected_feed_store", "corrected_feed_shared_store", "corrected_checkpoints", "bitmap_store"),
+        *("aliased_store", "aliased_shared_store", "erasure_store", "erasure_shared_store", "owned_transaction_store"),
     )
 }
 # Saved exactly as observed.

@@ -7,7 +7,7 @@ import pytest
 import jjq
 from jjq import recovery
 from tests.compat.corrected_fixture import write_versions
-from tests.compat.harness import V0_5, since
+from tests.compat.harness import V0_5, V0_18, since
 from tests.crash.losing import lose_catalog
 from tests.support.stores import assert_intact
 
@@ -32,6 +32,7 @@ def location(request, release, tmp_path):
 @pytest.fixture
 def store(location):
     with jjq.open(location, maintenance=False) as opened:
+        opened.create_namespace("unused")  # the first write to a restored database starts new lineages
         yield opened
     assert_intact(location)
 
@@ -42,13 +43,14 @@ def ids(topic):
 
 @pytest.mark.slow
 @pytest.mark.sampled(3, each="release")
-def test_replaced_topics_stay_hidden_and_can_be_reverted(store):
+def test_replaced_topics_stay_hidden_and_can_be_reverted(release, store):
     names = {topic.name for topic in store.topics()} - {"piped.dead"}
     assert names == {"events", "loaded", "piped", "replaced", "reverted", "sales.renamed"}
     assert store.topic("replaced").config.comment == "Orders"
     assert [ids(store.topic(name)) for name in ("replaced", "reverted")] == [[2, 3], [1]]
     assert [ids(store.revert_topic(name)) for name in ("replaced", "reverted")] == [[1], [2, 3]]
-    assert store.topic("replaced").push({"id": 9}).offset == 3  # the copy follows the old end
+    old_end = 2 if release < V0_18 else 3  # The first replacements began at 0 again.
+    assert store.topic("replaced").push({"id": 9}).offset == old_end + 1
 
 
 @pytest.mark.slow

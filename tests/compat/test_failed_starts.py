@@ -7,6 +7,7 @@ from tests.compat.harness import V0_17, run_python, since
 from tests.support.stores import assert_intact
 
 pytestmark = pytest.mark.parametrize("release", since(V0_17), ids=str)
+QUERIES = ("earliest", "default_start")
 
 
 def list_readers(directory):
@@ -20,11 +21,16 @@ def read_numbers(directory):
         return sorted(store.topic("sink").read().read_all()["number"].to_pylist())
 
 
-@pytest.mark.parametrize(("query", "lag"), [("earliest", 10), ("default_start", 2)])
-def test_failed_start_is_listed_until_it_is_retired(release, tmp_path, query, lag):
+def planned_numbers(release, query):
+    """Without starting options, a query of 0.17.0 began at the latest record."""
+    return [8, 9] if (release, query) == (V0_17, "default_start") else list(range(10))
+
+
+@pytest.mark.parametrize("query", QUERIES)
+def test_failed_start_is_listed_until_it_is_retired(release, tmp_path, query):
     directory = release.unpack("failed_start_checkpoints", tmp_path) / query
     (reader,) = list_readers(directory)
-    assert (reader["name"], reader["lag"]) == ("copy", lag)
+    assert (reader["name"], reader["lag"]) == ("copy", len(planned_numbers(release, query)))
     assert "failed" in [problem["code"] for problem in reader["problems"]]  # it is also behind, once the fixture is old
     with jjq.open(directory / "store", maintenance=False) as store:
         assert store.retire_job(reader["id"])
@@ -35,7 +41,7 @@ def test_failed_start_is_listed_until_it_is_retired(release, tmp_path, query, la
 @pytest.mark.usefixtures("tuned_spark")
 def test_restart_keeps_the_planned_start_and_clears_the_failure(release, tmp_path):
     release.unpack("failed_start_checkpoints", tmp_path)
-    expected_numbers = {"earliest": list(range(10)), "default_start": [8, 9]}
+    expected_numbers = {query: planned_numbers(release, query) for query in QUERIES}
     run_python("-m", "tests.compat.probes.query", *(f"{query}={tmp_path / query}" for query in expected_numbers))
     for query, numbers in expected_numbers.items():
         assert read_numbers(tmp_path / query) == numbers

@@ -4,7 +4,7 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from tests.compat.harness import V0_6, since
+from tests.compat.harness import V0_6, V0_18, since
 from tests.compat.mirrored_fixture import CODECS, nested_rows
 from tests.support.debezium import COLUMNS, UNCHANGED, Table
 from tests.support.stores import assert_intact
@@ -44,10 +44,10 @@ def test_debezium_pipe_continues_and_can_be_rebuilt(store):
 @pytest.mark.sampled(4, each="release")
 @pytest.mark.parametrize("name", ["log", "keyed"])
 @pytest.mark.slow
-def test_correction_keeps_metadata_and_can_be_undone(store, name):
+def test_correction_keeps_metadata_and_can_be_undone(release, store, name):
     topic, query = store.topic(name), f"SELECT id FROM {name} ORDER BY id"
     assert store.sql(query).fetchall() == [(1,), (3,)]
-    offset = 2 if topic.key else 1
+    offset = 2 if topic.key or release >= V0_18 else 1  # Earlier corrections numbered the records from 0.
     record = next(topic.records(topic.plan(0, offset, offset + 1)))
     assert dict(record.headers)["by"] == b"camera"
     with store.open_object(record) as stream:

@@ -1,15 +1,17 @@
 """The Kafka transactions that were open in a release's store can be continued, committed and aborted."""
 
+import json
+
 import pytest
 
 from jjq.server.kafka.codes import Code
-from tests.compat.harness import V0_10, since
+from tests.compat.harness import V0_10, V0_18, since
 from tests.compat.keyed_fixture import serving
 from tests.compat.transaction_fixture import LARGE, resumed
 from tests.support.kafka_transactions import Transactor, settled, stable_offset
 from tests.support.stores import assert_intact
 
-pytestmark = pytest.mark.parametrize("release", since(V0_10), ids=str)
+since_0_10 = pytest.mark.parametrize("release", since(V0_10), ids=str)
 FENCED = (Code.PRODUCER_FENCED, Code.INVALID_PRODUCER_EPOCH)
 
 
@@ -21,6 +23,7 @@ def broker(release, tmp_path):
     assert_intact(location)
 
 
+@since_0_10
 def test_open_transactions_continue_and_commit(broker, tmp_path):
     wire = broker.wire()
     job, bulk, slow = (resumed(wire, name, tmp_path) for name in ("job", "bulk", "slow"))
@@ -34,6 +37,7 @@ def test_open_transactions_continue_and_commit(broker, tmp_path):
     assert stable_offset(wire, "group", "in") == (0, 3)
 
 
+@since_0_10
 def test_open_transactions_are_aborted_by_a_successor_or_an_operator(broker, tmp_path):
     wire = broker.wire()
     successor = Transactor.started(wire, "job")
@@ -45,6 +49,7 @@ def test_open_transactions_are_aborted_by_a_successor_or_an_operator(broker, tmp
     assert (broker.values("out"), stable_offset(wire, "group", "in")) == ([b"committed", b"new"], (0, 1))
 
 
+@since_0_10
 @pytest.mark.slow
 def test_restored_database_commits_only_the_transaction_without_offsets(release, tmp_path, database, bucket):
     location = release.restore("transaction_shared_store", tmp_path, database, bucket)
@@ -54,4 +59,19 @@ def test_restored_database_commits_only_the_transaction_without_offsets(release,
         assert [settled(bulk.commit), settled(bulk.commit)] == [Code.UNKNOWN_SERVER_ERROR, 0]  # as Flink repeats it
         assert settled(job.commit) in FENCED
         assert (broker.values("out"), stable_offset(wire, "group", "in")) == ([b"committed", *LARGE], (0, 1))
+    assert_intact(location)
+
+
+@pytest.mark.parametrize("release", since(V0_18), ids=str)
+def test_transaction_without_records_stays_with_the_topics_of_its_token(release, tmp_path):
+    location = release.unpack("owned_transaction_store", tmp_path) / "store"
+    with serving(str(location)) as broker:
+        wires = {}
+        for name, secret in json.loads((tmp_path / "secrets.json").read_text()).items():
+            wires[name] = broker.wire()
+            assert wires[name].log_in(secret) == 0
+        for name in ("stranger", "blind"):  # One writes to other topics, and one cannot read the offset's topic.
+            assert resumed(wires[name], "job", tmp_path).commit() == Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
+        assert settled(resumed(wires["owner"], "job", tmp_path).commit) == 0
+        assert stable_offset(wires["owner"], "group", "in") == (0, 1)
     assert_intact(location)

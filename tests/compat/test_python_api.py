@@ -18,10 +18,7 @@ from tests.compat.probes import library, names
 from tests.compat.recordings import assert_compatible, differences, load, signature_breaks
 
 # Members of the last release that its manual did not show, and that are gone. Empty this when you pin a release.
-REMOVED_MEMBERS = {
-    "jjq:Store": {"partition_dir", "segment_files"},
-    "jjq:Topic": {"follow", "keep_offsets", "push_chosen", "read_latest", "table_parts"},
-}
+REMOVED_MEMBERS: dict[str, set[str]] = {}
 
 
 def member_breaks(path: str, subject: Any, members: dict[str, Any]) -> Iterator[str]:

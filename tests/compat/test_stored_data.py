@@ -7,7 +7,20 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from tests.compat.harness import RELEASES, V0_3, V0_4, V0_5, V0_6, V0_7, Release, broker, run_cli, run_python, since
+from tests.compat.harness import (
+    RELEASES,
+    V0_3,
+    V0_4,
+    V0_5,
+    V0_6,
+    V0_7,
+    V0_18,
+    Release,
+    broker,
+    run_cli,
+    run_python,
+    since,
+)
 from tests.compat.probes import connector, http
 from tests.compat.probes.store import observe
 from tests.compat.recordings import assert_compatible
@@ -46,8 +59,8 @@ def test_store_opens_read_only(path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_store_accepts_writes_and_maintenance(path: Path) -> None:
-    assert json.loads((path / "jjq.json").read_text())["format"] == 1
+def test_store_accepts_writes_and_maintenance(path: Path, release: Release) -> None:
+    assert json.loads((path / "jjq.json").read_text())["format"] == (1 if release < V0_18 else 3)
     with jjq.open(path, maintenance=False) as store:
         assert store.topic("log").push(b"new").offset == 9
         orders = store.topic("orders")

@@ -31,9 +31,10 @@ from tests.support.crashes import copy_store, dies, elsewhere
 from tests.support.shared import wait_until
 from tests.support.stores import assert_intact
 
+EARLIER_RELEASES = [release for release in RELEASES if release <= V0_17]  # those with an earlier format
 FIXTURES = [
     pytest.param(release, name, id=f"{release}-{name}")
-    for release in RELEASES
+    for release in EARLIER_RELEASES
     for name in sorted(path.name.removesuffix(".tar.xz") for path in release.recorded.glob("*.tar.xz"))
     if "shared" not in name and name not in ("packed_store", "cold_store")
 ]
@@ -194,7 +195,7 @@ def test_writes_are_refused_while_a_release_has_the_store_open(path, release):
 
 
 @pytest.mark.parametrize(
-    "release", [V0_17, *(pytest.param(each, marks=pytest.mark.exhaustive) for each in RELEASES[:-1])], ids=str
+    "release", [V0_17, *(pytest.param(each, marks=pytest.mark.exhaustive) for each in EARLIER_RELEASES[:-1])], ids=str
 )
 def test_release_refuses_the_raised_store_and_changes_nothing(path, release):
     assert migration.upgrade(path) == (1, 3)

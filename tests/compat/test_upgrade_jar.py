@@ -1,4 +1,4 @@
-"""The jar of the last release is refused before it writes, and works once it is written again."""
+"""The jar of another release is refused before it writes, and works once it is written again."""
 
 import sys
 from pathlib import Path
@@ -12,7 +12,12 @@ from tests.support.spark_programs import last_line, rows, run, store
 
 __all__ = ["store"]
 
-pytestmark = [pytest.mark.spark, pytest.mark.usefixtures("tuned_spark"), pytest.mark.timeout(600)]
+pytestmark = [
+    pytest.mark.spark,
+    pytest.mark.exhaustive,
+    pytest.mark.usefixtures("tuned_spark"),
+    pytest.mark.timeout(600),
+]
 
 # Prints the error of each way to use jjq, or null.
 JOB = """
@@ -44,7 +49,7 @@ spark.stop()
 """
 
 
-def test_jar_of_the_last_release_is_refused_until_it_is_written_again(store: jjq.Store, tmp_path: Path) -> None:
+def test_jar_of_another_release_is_refused_until_it_is_written_again(store: jjq.Store, tmp_path: Path) -> None:
     jar = tmp_path / "jjq.jar"
     V0_17.python("-m", "pyspark_jjq.adapter.jar", str(jar))
     errors = last_line(run(sys.executable, "-c", JOB, store.path, jar, where=tmp_path))

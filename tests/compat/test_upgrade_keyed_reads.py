@@ -1,4 +1,4 @@
-"""The upgrade steps for Spark's reads of keyed topics, from a store and offsets that release 0.17.0 wrote."""
+"""A Spark table and a checkpoint of a keyed topic that release 0.17.0 wrote go on. No JVM is needed."""
 
 import json
 
@@ -8,7 +8,7 @@ from pyspark.sql.types import StructType
 import jjq
 from pyspark_jjq import DefaultSource
 from tests.compat.harness import V0_17
-from tests.support.readers import adapter_stream, advance, batch, close_stores, rows, stream
+from tests.support.readers import adapter_stream, advance, close_stores, rows, stream
 
 PROGRAM = """
 import json, sys, jjq
@@ -23,14 +23,13 @@ def read(**options):
 
 with jjq.open(sys.argv[1], maintenance=False) as store:
     topic = store.create_topic("t", schema={"id": int}, key="id")
-    store.create_topic("u", schema={"id": int}).push({"id": 9})
     topic.push_many([{"id": 1}, {"id": 2}])
     streamed = source(topic="t", startingOffsets="earliest", checkpointLocation="unused")
     reader = streamed.streamReader(streamed.schema())
     offsets = reader.latestOffset(reader.initialOffset(), reader.getDefaultReadLimit())
     topic.delete(2)
     table = source(topic="t", provider="jjq").schema().jsonValue()
-    print(json.dumps({"offsets": offsets, "table": table, "t": read(subscribe="t"), "t,u": read(subscribe="t,u")}))
+    print(json.dumps({"offsets": offsets, "table": table, "t": read(subscribe="t")}))
 """
 
 
@@ -44,18 +43,11 @@ def released(tmp_path_factory):
     close_stores()
 
 
-@pytest.mark.parametrize("topics", ["t", "t,u"])
-def test_copy_gets_the_same_records_with_latest_by_key_false(released, topics):
-    store, results = released
-    reader = batch(store, subscribe=topics, latestByKey=False)
-    assert rows(reader, reader.partitions()) == results[topics]
-    assert {"id": 2, "_deleted": True} in results[topics]
-
-
 def test_table_in_sparks_catalog_keeps_its_columns_and_records(released):
     _, results = released
     reader = DefaultSource({}).reader(StructType.fromJson(results["table"]))
     assert rows(reader, reader.partitions()) == results["t"]
+    assert {"id": 2, "_deleted": True} in results["t"]
 
 
 @pytest.mark.parametrize("create", [stream, adapter_stream])

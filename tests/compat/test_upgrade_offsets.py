@@ -1,4 +1,4 @@
-"""Topics that 0.17.0 renumbered go on with kept offsets, its drafts can be swapped in, and the upgrade steps work."""
+"""Topics that 0.17.0 renumbered go on with kept offsets, and its drafts can be swapped in."""
 
 import json
 import time
@@ -8,7 +8,7 @@ import pytest
 import jjq
 from jjq.access.offset_translation import translate
 from tests.compat.harness import V0_17
-from tests.support.continued_topics import numbers, rows, stored
+from tests.support.continued_topics import numbers, stored
 from tests.support.dated_rows import dated, day
 from tests.support.stores import assert_intact
 
@@ -105,32 +105,11 @@ def test_drafts_that_start_at_zero_follow_the_old_end(released, monkeypatch):
 
 
 @pytest.mark.slow
-def test_upgrade_steps(released):
+def test_partition_that_a_replacement_removed_follows_its_old_end(released):
     store, _ = released
-    topic = store.overwrite_topic("t", rows(7, 8, 9))
-    (offsets,) = topic.offsets()
-    assert (offsets.start, offsets.end) == (5, 8)
-
-    # A program that expects offset 0
-    with pytest.raises(jjq.OffsetOutOfRange):
-        read(topic, 0, 2)
-    assert read(topic, offsets.start, offsets.start + 2) == [7, 8]
-    assert read(topic, "earliest") == read(topic, 0) == [7, 8, 9]
-    assert topic.head(2)["n"].to_pylist() == [7, 8]
-
-    # A program that counts rows from end offsets
-    assert sum(bounds.end - bounds.start for bounds in topic.offsets()) == topic.count() == 3
-
-    # A program that adds a partition which a replacement has removed
     with pytest.raises(jjq.InvalidArgument):
         store.alter_topic("wide", partitions=2)
     draft = store.draft_topic("wide", mode="overwrite", partitions=2)
     draft.push_table(store.topic("wide").read().read_all())
     assert store.swap_topic(draft).offsets()[1].start > 0
     assert numbers(store, "wide") == [7]
-
-    # A program that relies on the order of time, in a read or in a trim
-    days = store.overwrite_topic("days", dated({11: 1}), "n = 11")
-    assert days.read(metadata=["_timestamp"]).read_all().sort_by("_timestamp")["n"].to_pylist() == [10, 11, 20, 30]
-    store.delete_rows("days", "_timestamp < ?", params=[day(2)])
-    assert numbers(store, "days") == [20, 30]

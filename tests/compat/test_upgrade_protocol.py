@@ -158,6 +158,7 @@ def test_client_refuses_an_earlier_broker_also_if_it_takes_over(tmp_path):
             assert end_offsets(server.port) == {"t": 2}
 
 
+@pytest.mark.exhaustive
 def test_own_client_with_a_session_works_once_it_sends_the_number(tmp_path):
     body = {"args": {"name": "t"}, "session": "a session", "id": 1}
     with released_broker(tmp_path) as port:

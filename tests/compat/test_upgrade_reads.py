@@ -1,11 +1,9 @@
-"""The upgrade steps for reads of keyed topics, on a store that release 0.17.0 wrote."""
+"""A base, its consumers and an emptied topic that release 0.17.0 wrote can be read."""
 
 import pyarrow as pa
-import pyarrow.parquet as pq
 import pytest
 
 import jjq
-from jjq.cli import main
 from tests.compat.harness import V0_17
 
 PROGRAM = """
@@ -21,7 +19,6 @@ with jjq.open(sys.argv[1], maintenance=False) as store:
     users.push({"id": 3})
     users.delete(2)
     assert users.count() == 2
-    store.create_topic("copy", schema={"id": int}, key="id").push_many([{"id": 1}, {"id": 2}])
     emptied = store.create_topic("emptied", schema={"id": int}, key="id")
     emptied.push({"id": 1})
     emptied.empty()
@@ -33,7 +30,7 @@ def ids_of(rows):
     return pa.table(rows)["id"].to_pylist()
 
 
-def test_upgrade_steps_for_reads(tmp_path):
+def test_reads_begin_with_the_base_and_consumers_keep_their_positions(tmp_path):
     path = tmp_path / "store"
     V0_17.python("-c", PROGRAM, path)
     with jjq.open(path, maintenance=False) as store:
@@ -41,21 +38,10 @@ def test_upgrade_steps_for_reads(tmp_path):
         assert ids_of(users) == [1, 3]
         assert ids_of(users.read()) == [1, 2, 3, 2]
         assert ids_of(users.read(users.resolve("earliest"))) == [3, 2]
-        store.topic("copy").push_table(users.to_pandas(latest_by_key=False))
-        assert ids_of(store.topic("copy")) == [1, 3]
 
         assert store.create_subscriber("users", "old", exist_ok=True).pop().value["id"] == 3
         assert store.channel("users", "old", create=True).counts().depth == 2
-        with pytest.raises(jjq.DataLoss):
-            store.create_subscriber("users", "new")
-        assert store.create_subscriber("users", "new", start=users.resolve("earliest")).pop().value["id"] == 3
 
         with pytest.raises(jjq.DataLoss):
             store.topic("emptied").change_feed({0: 1})
         assert ids_of(store.topic("emptied").change_feed("earliest")) == [2]
-
-    file = tmp_path / "users.parquet"
-    export = ["export", "users", str(file), "--store", str(path)]
-    assert main(export) == 2
-    assert not main([*export, "--changes"])
-    assert pq.read_table(file).to_pydict() == {"id": [1, 2, 3, 2], "_deleted": [False, False, False, True]}

@@ -27,6 +27,7 @@ pytestmark = pytest.mark.slow
 FIXTURES = [
     pytest.param(release, name, id=f"{release}-{name}")
     for release in RELEASES
+    if release <= V0_17  # the last one with an earlier format
     for name in sorted(path.name.removesuffix(".tar.xz") for path in release.recorded.glob("*.tar.xz"))
     if "shared" in name or name == "packed_store"
 ]

@@ -3,11 +3,10 @@
 import pyarrow as pa
 import pytest
 
-import jjq
 from jjq.loading.ledger import ConventionLedger
 from jjq.loading.options import InputError, ReadOptions
 from jjq.loading.sources import InputFile, InputSource
-from tests.compat.harness import V0_17, run_cli
+from tests.compat.harness import V0_17
 
 pytestmark = pytest.mark.slow
 LOAD = """
@@ -36,14 +35,6 @@ def western_file(tmp_path):
     path = tmp_path / "new.csv"
     path.write_text("town\tprice\nZürich\t1.250\n", encoding="windows-1252")
     return path
-
-
-def test_push_needs_the_encoding(western_file, tmp_path):
-    command = ["push", "t", str(western_file), "--store", str(tmp_path / "store")]
-    assert run_cli(command).code == 1
-    assert run_cli([*command, "--encoding", "windows-1252"]).code == 0
-    with jjq.open(tmp_path / "store") as store:
-        assert store.topic("t").read().read_all()["town"].to_pylist() == ["Bern", "Zürich"]
 
 
 def test_ingest_job_keeps_its_conventions_with_the_encoding(western_file, tmp_path):

@@ -1,4 +1,4 @@
-"""The upgrade steps for `vacuum` and for Kafka's compacted topics, on a store that release 0.17.0 wrote."""
+"""A table that release 0.17.0 wrote can be vacuumed, and its compacted Kafka topic keeps working."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Tables that 0.17.0 wrote go on, and the upgrade steps for Spark's writes work on them."""
+"""Tables that 0.17.0 wrote take Spark's writes."""
 
 from datetime import datetime
 from zoneinfo import ZoneInfo
@@ -69,17 +69,3 @@ def test_released_store_takes_the_new_writes(location, tmp_path):
         assert sorted(store.topic("folded").table()["name"].to_pylist()) == ["Ann", "Bob"]
         with pytest.raises(jjq.SchemaMismatch):
             store.create_topic("copy", schema=folded.schema, key="name")
-
-
-def test_full_refresh_of_a_table_with_unknown_partitioning_names_its_mode(tmp_path):
-    path = V0_17.unpack("partition_by_checkpoints", tmp_path) / "unregistered" / "store"
-    with jjq.open(path, maintenance=False) as store:
-        (first_row,) = store.topic("sink").read().read_all().slice(0, 1).to_batches()
-        with pytest.raises(jjq.InvalidArgument):
-            save(sink(store, topic="sink"), first_row, overwrite=True, source="elsewhere", is_dynamic=True)
-        assert len(store.topic("sink").read().read_all()) == 8
-
-        static_sink = sink(store, topic="sink", partitionOverwriteMode="static")
-        save(static_sink, first_row, overwrite=True, source="elsewhere", is_dynamic=False)
-        assert len(store.topic("sink").read().read_all()) == 1
-    close_stores()

@@ -1,3 +1,3 @@
 """The release's version, which `jjq.__version__` makes public."""
 
-VERSION = "0.18.0.dev0"
+VERSION = "0.19.0.dev0"

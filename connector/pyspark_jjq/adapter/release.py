@@ -5,7 +5,7 @@ import sys
 
 lazy from jjq import InvalidArgument
 
-RELEASE = "0.18.0.dev0"  # equals `jjq.__version__`; importing that would load Arrow before the host has started
+RELEASE = "0.19.0.dev0"  # equals `jjq.__version__`; importing that would load Arrow before the host has started
 UNNAMED_RELEASE = "0.17.0 or earlier"  # those jars do not name their release
 JAR_RELEASE_VARIABLE = "JJQ_JAR_RELEASE"  # the host passes the jar's release to its children in it
 

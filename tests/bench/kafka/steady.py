@@ -1,6 +1,6 @@
 """The README's path, left running: Kafka's producers send orders, a pipe keeps their table, and a service looks rows up.
 
-`python -m tests.bench.kafka.steady` runs it on the current code and then on release 0.17.0. It prints a line of JSON for each
+`python -m tests.bench.kafka.steady` runs it on the current code and then on the last release. It prints a line of JSON for each
 window, checks the table against what was sent, and ends with the ratios. It needs Linux.
 """
 
@@ -31,14 +31,14 @@ import jjq
 from tests.bench.orders import event
 from tests.bench.run import Run, percentile
 from tests.bench.table import Row, plain
-from tests.compat.harness import ROOT, V0_17
+from tests.compat.harness import LATEST, ROOT
 from tests.support import services
 from tests.support.brokers import serving
 from tests.support.cluster import wait_until
 from tests.support.host_processes import descendants
 
 CURRENT = "current"
-RELEASE = "release 0.17.0"
+RELEASE = f"release {LATEST}"
 _RELEASE_SIDE = """
 import pathlib, pickle, sys
 from tests.bench.kafka import steady
@@ -322,7 +322,7 @@ def measure_release(run: Run, workload: Workload) -> dict[tuple[str, str], float
         request = directory / "request.pickle"
         reply = directory / "reply.pickle"
         request.write_bytes(pickle.dumps((Run(run.directory, quick=run.quick), asdict(workload))))
-        environment = os.environ | {"PYTHONPATH": V0_17.export(directory / "release")["PYTHONPATH"]}
+        environment = os.environ | {"PYTHONPATH": LATEST.export(directory / "release")["PYTHONPATH"]}
         subprocess.run([sys.executable, "-c", _RELEASE_SIDE, request, reply], env=environment, cwd=ROOT, check=True)
         return pickle.loads(reply.read_bytes())
 

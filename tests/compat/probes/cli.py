@@ -17,7 +17,7 @@ from tests.compat.recordings import shape
 COMMANDS = Path(__file__).with_name("cli_commands.txt")
 PRINTS_RECORDS = {"tail", "pop", "peek", "receive", "subscribe"}
 # These report measurements or internal work, so only their keys are pinned.
-KEYS_ONLY = {"backup", "bench", "check", "cold", "maintain", "repair", "restore", "verify"}
+KEYS_ONLY = {"backup", "bench", "check", "cold", "maintain", "repair", "restore", "upgrade", "verify"}
 
 
 def flags_in_help(command: str) -> list[str]:

@@ -126,6 +126,27 @@ def since_0_6(path: Path) -> dict[str, Any]:
     return found | {"overwriteSchema": read(source("topic=days", path=path))}
 
 
+def since_0_18(path: Path) -> dict[str, Any]:
+    with jjq.open(path, maintenance=False) as store:
+        store.create_topic("crossed", schema=TABLE.schema, history="7 days")
+    for _ in range(2):
+        write(source("topic=crossed userMetadata=load", path=path))
+    write(source("topic=crossed", path=path, replaceWhere="number = 1"), TABLE[:1], overwrite=True)
+    reads = ("topic=keyed", "topic=crossed readChangeFeed=true startingVersion=3")
+    found = {f"read {options}": read(source(options, path=path)) for options in reads}
+    for options in ("topic=days", "topic=crossed startingVersion=2 skipChangeCommits=true"):
+        data = source(options, path=path)
+        reader = data.streamReader(data.schema())
+        found[f"stream {options}"] = micro_batch(reader, reader.initialOffset())
+    with jjq.open(path, maintenance=False) as store:
+        feed = store.topic("crossed").change_feed(starting_version=1, metadata=["_commit_timestamp"]).read_all()
+    end = feed["_commit_timestamp"][-1].as_py().isoformat()
+    for inclusive in ("true", "false"):
+        options = f"topic=crossed readChangeFeed=true startingVersion=2 endingBoundInclusive={inclusive}"
+        found[f"read {options}"] = read(source(options, path=path, endingTimestamp=end))
+    return found
+
+
 def through_broker(directory: Path) -> dict[str, Any]:
     store = directory / "store"
     token = json.loads(run_cli(["token", "create", "job", "--admin", "*", "--store", str(store), "--json"]).stdout)
@@ -154,7 +175,7 @@ def observe(directory: Path) -> dict[str, Any]:
         found[f"write {options}"] = read(source(options.split()[0], path=path, metadata="_partition,_key"))
     table = source("provider=jjq option.topic=log", path=path).schema()
     found["table metadata"] = json.loads(table.fields[0].metadata["jjq.options"])
-    for group in (since_0_2, since_0_3, since_0_4, since_0_5, since_0_6):
+    for group in (since_0_2, since_0_3, since_0_4, since_0_5, since_0_6, since_0_18):
         found |= group(path)
     found["broker options"] = through_broker(directory)
     return found

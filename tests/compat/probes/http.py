@@ -112,6 +112,8 @@ def send(client: httpx.Client, method: str, target: str, kind: str = "", body: s
         media_type = response.headers.get("content-type", "").partition(";")[0]
         found: dict[str, Any] = {"status": response.status_code, "type": media_type}
         found["headers"] = {name: response.headers[name] for name in HEADERS if name in response.headers}
+        if "jjq-next" in response.headers:
+            found["next"] = response.headers["jjq-next"]
         if media_type == "text/event-stream":
             found["body"] = first_event(response)
         elif media_type == MEDIA_TYPES["json"]:

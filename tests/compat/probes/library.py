@@ -450,10 +450,50 @@ def since_0_17(store: jjq.Store) -> Steps:
     yield "add a key to a paused topic", store.alter_topic("measured", key="id").paused
 
 
+def since_0_18(store: jjq.Store) -> Steps:
+    yield from current_rows(store)
+    yield from corrected_feeds(store)
+    yield from erasures(store)
+
+
+def current_rows(store: jjq.Store) -> Steps:
+    topic = store.create_topic("current", schema=TABLE.schema, key="city")
+    topic.push_table(TABLE)
+    topic.delete("Lima")
+    yield "current rows by default", [topic.count(), topic.head(9).to_pylist(), topic.to_polars().to_dicts()]
+    yield "keyed topic as a table", pa.table(topic).to_pylist()
+    yield "retention of a keyed topic", failure(lambda: store.alter_topic("current", retention="7 days"))
+    compacted = store.create_topic("compacted", partitions=2, cleanup_policy="compact")
+    compacted.push(b"a", key="k", partition=1)
+    yield "delete in a partition", [compacted.delete("k", partition=1), compacted.delete_many(["j"], partition=0)]
+
+
+def corrected_feeds(store: jjq.Store) -> Steps:
+    topic = store.create_topic("crossed", schema=TABLE.schema, history="7 days", retention="30 days")
+    topic.push_table(TABLE)
+    point = jjq.ReadPoint.of(topic)
+    store.delete_rows("crossed", "number = 2")
+    topic = store.overwrite_topic("crossed", [{"city": "Oslo", "number": 7}], "city = 'Oslo'")
+    yield "history without a key", topic.config.to_dict()
+    yield "feed across corrections", topic.change_feed(point, metadata=["_commit_version"])
+    yield "offsets after corrections", [topic.offsets(), topic.read(metadata=["_offset"])]
+    reverted = store.revert_topic("crossed")
+    yield "revert as a copy", [reverted.id == point.topic_id, reverted.offsets(), reverted.read()]
+
+
+def erasures(store: jjq.Store) -> Steps:
+    yield "vacuum", store.vacuum("current", 0)
+    topic = store.topic("current")
+    yield "read of a base", [topic.read(), topic.read(topic.resolve("earliest"))]
+    yield "new subscriber before a base", failure(store.create_subscriber, "current", "late")
+    store.vacuum("crossed", 0)
+    yield "revert after a vacuum", failure(store.revert_topic, "crossed")
+
+
 def observe(store: jjq.Store) -> dict[str, Any]:
     groups = [topics, transactions, consumers, administration]
     groups += [since_0_2, since_0_3, since_0_4, since_0_5, since_0_6, since_0_7, since_0_8, since_0_9, since_0_10]
-    groups += [since_0_11, since_0_12, since_0_13, since_0_15, since_0_16, since_0_17]
+    groups += [since_0_11, since_0_12, since_0_13, since_0_15, since_0_16, since_0_17, since_0_18]
     with store:
         return {name: plain(value) for group in groups for name, value in group(store)}
 

@@ -184,7 +184,32 @@ def from_default_start(rows: DataFrame, store: str, checkpoint: str, *, fails: b
         writer.start(checkpointLocation=checkpoint).awaitTermination()
 
 
+def from_version(rows: DataFrame, store: str, checkpoint: str) -> None:
+    reader = rows.sparkSession.readStream.format("jjq").options(topic="source", startingVersion=2)
+    with_sink(reader.load(store, skipChangeCommits=True), store, checkpoint)
+
+
+def across_corrections(rows: DataFrame, store: str, checkpoint: str, fail_at: str = "false") -> None:
+    """Copies a feed from its first version. It fails in the micro-batch that has a change with the condition."""
+    sink = pyspark_jjq.write_batches(path=store, topic="sink")
+
+    def write(frame: DataFrame, batch_id: int) -> None:
+        if not frame.where(fail_at).isEmpty():
+            raise RuntimeError("interrupted")
+        sink(frame, batch_id)
+
+    reader = rows.sparkSession.readStream.format("jjq").options(topic="source", readChangeFeed=True, startingVersion=1)
+    feed = reader.load(store, maxOffsetsPerTrigger=4).selectExpr("number", "_change_type AS change")
+    writer = feed.writeStream.foreachBatch(write).trigger(availableNow=True)
+    with contextlib.suppress(*(() if fail_at == "false" else (StreamingQueryException,))):
+        writer.start(checkpointLocation=checkpoint).awaitTermination()
+
+
 JOBS = {
+    "from_version": from_version,
+    "across_corrections": across_corrections,
+    "before_correction": functools.partial(across_corrections, fail_at="number = 4"),
+    "in_correction": functools.partial(across_corrections, fail_at="change = 'delete'"),
     "further_column": with_further_partition_column,
     "named_backfill": with_named_backfill,
     "earliest": from_earliest,

@@ -3,6 +3,7 @@
 It is outside the package so that Ctrl-C during the package's import prints no traceback.
 """
 
+import gc
 import os
 lazy import signal
 
@@ -16,7 +17,11 @@ def main() -> int:
     if os.getpid() == 1:
         # The kernel ignores signals for which PID 1 of a container has no handler.
         signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
+    # pyarrow loads NumPy, whose linear algebra starts a spinning thread for each core. No command uses it.
+    os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     try:
         return cli.main()
     except KeyboardInterrupt:
         return INTERRUPTED
+    finally:
+        gc.freeze()  # the collections at exit would take a third of a short command's time

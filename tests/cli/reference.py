@@ -175,7 +175,7 @@ def render() -> str:
     described: dict[Row, str] = {}
     for title, commands in SECTIONS.items():
         parts.append(f"## {title}")
-        for context in (leaf for each in commands for leaf in leaves(click.Context(each, ROOT, each.name))):
+        for context in (leaf for name in commands for leaf in leaves(click.Context(root.commands[name], ROOT, name))):
             text = markdown(inspect.cleandoc(context.command.help).replace("\n\n", "\n"))
             if context.command_path in DETAILS:
                 text = f"{text.splitlines()[0]} See the [details](../{DETAILS[context.command_path]})."

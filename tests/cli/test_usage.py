@@ -5,7 +5,7 @@ import shlex
 import pytest
 
 from jjq.cli import main
-from jjq.cli.commands import root
+from jjq.cli.commands import SECTIONS, root
 
 
 @pytest.fixture(autouse=True)
@@ -70,6 +70,11 @@ def test_a_group_without_a_command_lists_its_commands(words, group, capsys):
     out, err = capsys.readouterr()
     assert out == ""
     assert [name for name in group.commands if f"\n  {name} " not in err] == []
+
+
+def test_table_of_commands_has_each_command_s_own_name_and_summary():
+    listed = {name: entry.summary for section in SECTIONS.values() for name, entry in section.items()}
+    assert listed == {command.name: command.get_short_help_str(100) for command in root.commands.values()}
 
 
 def test_help_is_also_a_command(capsys):

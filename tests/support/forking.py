@@ -18,8 +18,8 @@ from typing import Any
 
 import pandas as pd  # noqa: F401  preloaded: pyarrow imports it for its first array
 
-import jjq.cli  # noqa: F401  as jjq_command does
 from jjq.backends import preload
+from jjq.cli.commands import root
 from jjq_command import main
 
 
@@ -71,6 +71,7 @@ def exit_quickly(code: int) -> None:
 if __name__ == "__main__":
     end = exit_quickly if os.environ.get("QUICK_EXIT") else sys.exit
     preload("directory")
+    list(root.commands.values())  # imports every command
     for module in sys.argv[1:]:
         importlib.import_module(module)
     gc.freeze()  # keeps each child's garbage collector from scanning the imported modules

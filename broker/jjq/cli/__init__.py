@@ -1,22 +1,22 @@
 """The `jjq` command: runs one command and turns errors into messages and exit codes."""
 
 import io
-import json
 import os
 import sys
 from collections.abc import Sequence
+lazy import json
 
 import click
 lazy from click.shell_completion import shell_complete
 
 from jjq import errors
-from jjq.access.outcomes import REPORTED_DETAILS
+from jjq.base.terminal import escape_controls
 from jjq.base.urls import hide_passwords
 from jjq.cli.commands import COMPLETE_VARIABLE, root
 from jjq.cli.exits import ERROR, INTERRUPTED, OK, PIPE_CLOSED, TERMINATED, USAGE, Terminated
 from jjq.cli.invocation import Invocation
-from jjq.cli.output import escape_controls
 from jjq.cli.usage import explain, location_hint
+lazy from jjq.access.outcomes import REPORTED_DETAILS
 
 _NOT_FOUND = (errors.InvalidName, errors.StoreNotFound, errors.SubscriberNotFound, errors.TopicNotFound)
 _BAD_DATA = (errors.SchemaMismatch, errors.RecordTooLarge)  # invalid arguments, but not usage errors

@@ -1,10 +1,15 @@
 """The top-level command group, and shell completion."""
 
+from collections.abc import Callable, Iterator, Mapping
+from typing import NamedTuple
+
 import click
 lazy from click.shell_completion import shell_complete
 
 import jjq
-from jjq.cli import (
+from jjq.cli.invocation import Invocation
+from jjq.cli.parsing import Choice, Command, Group, global_options
+lazy from jjq.cli import (
     channels,
     cluster,
     cold,
@@ -29,8 +34,6 @@ from jjq.cli import (
     transactions,
     writers,
 )
-from jjq.cli.invocation import Invocation
-from jjq.cli.parsing import Choice, Command, Group, global_options
 
 COMPLETE_VARIABLE = "_JJQ_COMPLETE"
 
@@ -45,41 +48,93 @@ def completion(_: Invocation, shell: str) -> int:
     return shell_complete(root, {}, "jjq", COMPLETE_VARIABLE, f"{shell}_source")
 
 
-SECTIONS: dict[str, list[click.Command]] = {
-    "Topics and records": [topics.group, push.push, tail.tail, lookup.get, sql.sql, export.export, pipes.group],
-    "Consumers": [
-        subscribers.pop,
-        subscribers.peek,
-        subscribers.group,
-        channels.group,
-        groups.group,
-        pubsub.publish,
-        pubsub.subscribe,
-    ],
-    "Monitoring": [status.status, stats.stats, stats.top, segments.group, writers.group, transactions.group],
-    "Maintenance and diagnostics": [
-        maintenance.backup,
-        maintenance.restore,
-        maintenance.verify,
-        maintenance.repair,
-        maintenance.maintain,
-        cluster.migrate,
-        cluster.upgrade,
-        cold.group,
-        diagnostics.check,
-        diagnostics.bench,
-    ],
-    "Broker": [serve.serve, tokens.group, cluster.group],
-    "Spark": [jobs.job, jobs.demo, jobs.spark_jar],
-    "Shell": [completion],
+class Entry(NamedTuple):
+    """A top-level command. `jjq --help` shows its summary without importing it."""
+
+    load: Callable[[], click.Command]
+    summary: str  # the first sentence of the command's own help
+
+
+SECTIONS = {
+    "Topics and records": {
+        "topic": Entry(lambda: topics.group, "Create, inspect, change and delete topics."),
+        "push": Entry(lambda: push.push, "Append records from files, directories or standard input."),
+        "tail": Entry(lambda: tail.tail, "Print the last records of a topic, a range, or new records."),
+        "get": Entry(lambda: lookup.get, "Print the current row of each key."),
+        "sql": Entry(lambda: sql.sql, "Query topics with DuckDB's SQL."),
+        "export": Entry(
+            lambda: export.export, "Write a range of records as Parquet, JSON Lines or CSV, or update a Delta table."
+        ),
+        "pipe": Entry(lambda: pipes.group, "Manage pipes, which decode JSON, Avro or Protobuf records into a table."),
+    },
+    "Consumers": {
+        "pop": Entry(lambda: subscribers.pop, "Take a subscriber's next records and advance its cursor."),
+        "peek": Entry(lambda: subscribers.peek, "Print a subscriber's next record without advancing its cursor."),
+        "subscriber": Entry(lambda: subscribers.group, "Manage subscribers, which are durable cursors on a topic."),
+        "channel": Entry(lambda: channels.group, "Manage channels, which share records among consumers."),
+        "group": Entry(lambda: groups.group, "Inspect, reset and delete Kafka consumer groups."),
+        "publish": Entry(lambda: pubsub.publish, "Send a message to the current subscriptions."),
+        "subscribe": Entry(lambda: pubsub.subscribe, "Print published messages as they arrive."),
+    },
+    "Monitoring": {
+        "status": Entry(lambda: status.status, "Show the lag and problems of jobs, pipes and consumers."),
+        "stats": Entry(lambda: stats.stats, "Print statistics for topics, consumers and maintenance."),
+        "top": Entry(lambda: stats.top, "Show live statistics and rates; press q to quit."),
+        "segment": Entry(lambda: segments.group, "Inspect the files that hold the records."),
+        "writer": Entry(lambda: writers.group, "Inspect Spark queries, Delta exports and other exactly-once writers."),
+        "transaction": Entry(lambda: transactions.group, "Abort the Kafka transactions that `jjq stats` lists."),
+    },
+    "Maintenance and diagnostics": {
+        "backup": Entry(lambda: maintenance.backup, "Copy a directory store while it is in use."),
+        "restore": Entry(lambda: maintenance.restore, "Create a directory store from a backup."),
+        "verify": Entry(lambda: maintenance.verify, "Check a store's checksums, catalog and offsets."),
+        "repair": Entry(lambda: maintenance.repair, "Recover intact data and quarantine damaged files."),
+        "maintain": Entry(
+            lambda: maintenance.maintain, "Roll, compact and archive segments, apply retention and clean up."
+        ),
+        "migrate": Entry(lambda: cluster.migrate, "Move a directory store to PostgreSQL and object storage."),
+        "upgrade": Entry(lambda: cluster.upgrade, "Raise a store to the latest format now."),
+        "cold": Entry(lambda: cold.group, "Keep history in object storage."),
+        "check": Entry(lambda: diagnostics.check, "Run a crash test."),
+        "bench": Entry(lambda: diagnostics.bench, "Measure throughput and latency on this machine."),
+    },
+    "Broker": {
+        "serve": Entry(
+            lambda: serve.serve, "Serve a store over Arrow Flight, HTTP and any other protocol that is given a port."
+        ),
+        "token": Entry(lambda: tokens.group, "Create, list, rotate and revoke access tokens."),
+        "cluster": Entry(lambda: cluster.group, "Inspect the brokers of a shared store."),
+    },
+    "Spark": {
+        "job": Entry(lambda: jobs.job, "Run a bundled Spark job on this machine, or list the status of all jobs."),
+        "demo": Entry(lambda: jobs.demo, "Stream a year of flights through Spark and check the result."),
+        "spark-jar": Entry(lambda: jobs.spark_jar, "Write the jar of the Spark SQL catalog."),
+    },
+    "Shell": {
+        "completion": Entry(lambda: completion, "Print a completion script for bash, zsh or fish."),
+    },
 }
+_ENTRIES = {**section for section in SECTIONS.values()}
+
+
+class _Commands(Mapping[str, click.Command]):
+    """The commands by name. Each is imported when it is looked up."""
+
+    def __getitem__(self, name: str) -> click.Command:
+        return _ENTRIES[name].load()
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(_ENTRIES)
+
+    def __len__(self) -> int:
+        return len(_ENTRIES)
 
 
 class _Root(Group):
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        for title, commands in SECTIONS.items():
+        for title, entries in SECTIONS.items():
             with formatter.section(title):
-                formatter.write_dl([(f"{command.name:11}", command.get_short_help_str(100)) for command in commands])
+                formatter.write_dl([(f"{name:11}", entry.summary) for name, entry in entries.items()])
 
 
 def _print_version(context: click.Context, _: click.Parameter, is_requested: bool) -> None:
@@ -91,7 +146,7 @@ def _print_version(context: click.Context, _: click.Parameter, is_requested: boo
 root = _Root(
     "jjq",
     "A message log with a replayable history that is also a table.",
-    commands=[*commands for commands in SECTIONS.values()],
+    commands=_Commands(),
     params=[
         *global_options(),
         click.Option(["--version"], is_flag=True, is_eager=True, callback=_print_version, help="Print the version."),

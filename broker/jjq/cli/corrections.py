@@ -20,17 +20,17 @@ from jjq.cli.file_options import file_options, notifier, open_sources
 from jjq.cli.invocation import Invocation, confirm
 from jjq.cli.parsing import Command, ParsedType, option
 from jjq.cli.progress import progress_bar
-from jjq.cli.push import TopicLoad
-from jjq.cli.round_trip import RoundTripCheck
 from jjq.cli.usage import UsageError
 from jjq.columns.declared_key import without_deleted
 from jjq.filters.pruning import Filter
-from jjq.loading.conventions import Conventions
 from jjq.loading.options import ReadOptions
 from jjq.model import check_name
 from jjq.plans.copies import RecordScan
 from jjq.plans.corrections import EVERY_ROW, Correction
 from jjq.plans.restoring import Restore
+lazy from jjq.cli.push import TopicLoad
+lazy from jjq.cli.round_trip import RoundTripCheck
+lazy from jjq.loading.conventions import Conventions
 
 _name = click.argument("topic")
 

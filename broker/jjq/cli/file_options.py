@@ -17,11 +17,11 @@ from jjq.cli.arguments import non_negative, positive
 from jjq.cli.parsing import option
 from jjq.cli.usage import UsageError, location_hint
 from jjq.loading import options as loading
-from jjq.loading.conventions import Conventions
-from jjq.loading.delta import require_deltalake
-from jjq.loading.delta_folder import TableFolder
-from jjq.loading.sources import InputSource, Notify, find_inputs
+lazy from jjq.loading.conventions import Conventions
+lazy from jjq.loading.delta import require_deltalake
+lazy from jjq.loading.delta_folder import TableFolder
 lazy from jjq.loading.inference import infer_schema
+lazy from jjq.loading.sources import InputSource, Notify, find_inputs
 lazy from jjq.store.delta.location import DeltaLocation
 
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import jjq
 from jjq.base.urls import is_database_url
-from jjq.cli import output
 from jjq.cli.usage import UsageError
+lazy from jjq.cli import output
 lazy from jjq.directory.root import directory_of
 
 DEFAULT_STORE = "jjq-data"

@@ -5,8 +5,8 @@ import re
 
 import click
 
-from jjq.base.suggestions import did_you_mean, find_likely_names, join_alternatives
 from jjq.errors import InvalidArgument
+lazy from jjq.base.suggestions import did_you_mean, find_likely_names, join_alternatives
 
 _BROKER_URL = re.compile(r"(jjq(?:\+tls)?:)/+(.*)")  # Path collapses the two slashes
 

@@ -18,6 +18,7 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any, Self
+from urllib.parse import quote_from_bytes
 
 from jjq.base.blocking import before_blocking
 from jjq.base.checks import live_members
@@ -42,6 +43,11 @@ type Row = tuple[Any, ...]
 _drivers: weakref.WeakSet[SqliteDriver] = weakref.WeakSet()
 _fork_state = threading.local()  # `drivers`: those locked for this thread's fork
 _orphans: list[Any] = []  # temporary directories that belong to the parent process
+
+
+def _to_uri(path: Path) -> str:
+    """Return the URI of an absolute path. `Path.as_uri` would load an HTTP client and TLS into every process."""
+    return f"file://{quote_from_bytes(os.fsencode(path))}"
 
 
 def check_sqlite_version() -> None:
@@ -81,7 +87,7 @@ def _closed_if_failed(connection: sqlite3.Connection) -> Iterator[sqlite3.Connec
 
 def connect_exclusively(path: Path) -> sqlite3.Connection:
     """Connects without SQLite's locks and shared memory, which network shares may lack. The caller excludes others."""
-    return SqliteDriver._connect(f"{path.as_uri()}?vfs=unix-none", "locking_mode = EXCLUSIVE")
+    return SqliteDriver._connect(f"{_to_uri(path)}?vfs=unix-none", "locking_mode = EXCLUSIVE")
 
 
 @functools.cache
@@ -396,7 +402,7 @@ class SqliteDriver:
             if self._exclusive:
                 connection = connect_exclusively(self.path)
             else:
-                connection = self._connect_read_only() if self.read_only else self._connect(self.path.as_uri())
+                connection = self._connect_read_only() if self.read_only else self._connect(_to_uri(self.path))
             try:
                 if self.read_only:
                     self._check_version(connection)  # `migrate` checks writable catalogs
@@ -453,7 +459,7 @@ class SqliteDriver:
         SQLite cannot open a WAL database in a read-only directory unless a writer has it open. If none does, a
         temporary copy has the same contents.
         """
-        uri = f"{self.path.as_uri()}?mode=ro"
+        uri = f"{_to_uri(self.path)}?mode=ro"
         full_wait = f"busy_timeout = {_BUSY_S * 1000:.0f}"
         for wait in (f"busy_timeout = {_FIRST_WAIT_MS}", full_wait):
             with contextlib.suppress(sqlite3.OperationalError):
@@ -472,7 +478,7 @@ class SqliteDriver:
                 source = self.path.with_name(self.path.name + suffix)
                 if source.exists():
                     shutil.copyfile(source, target.with_name(target.name + suffix))
-        return self._connect(target.as_uri())
+        return self._connect(_to_uri(target))
 
     @contextlib.contextmanager
     def _translate_errors(self) -> Iterator[None]:

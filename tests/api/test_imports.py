@@ -28,22 +28,45 @@ def modules_after(*steps):
     return [set(names) for names in json.loads(run_python("-c", STEPS, *steps))]
 
 
+def own_modules(modules, package):
+    return {name.removeprefix(f"{package}.") for name in modules if name.startswith(f"{package}.")}
+
+
 def test_imports_help_and_a_first_open_load_only_what_they_need(tmp_path):
-    plain, backends, usage, opened = modules_after(
+    plain, usage, backends, opened = modules_after(
         "import jjq; assert {*jjq.__all__, 'errors', 'model'} <= {*dir(jjq)} and not hasattr(jjq, 'missing')",
-        "import jjq.backends",
         "from jjq.cli import main\nwith contextlib.suppress(SystemExit): main(['--help'])",
+        "import jjq.backends",
         f"jjq.open({str(tmp_path)!r}, maintenance=False).close()",
     )
-    assert {name for name in plain if name.startswith("jjq.")} == {
-        *("jjq._exports", "jjq._ranges", "jjq.errors"),
-        *("jjq.api", "jjq.api.produce", "jjq.api.produce.open_producers"),
-        *("jjq.base", "jjq.base.checks", "jjq.base.clock", "jjq.base.forks", "jjq.base.imports"),
-        *("jjq.base.release", "jjq.base.urls"),
+    assert own_modules(plain, "jjq") == {
+        *("_exports", "_ranges", "errors", "api", "api.produce", "api.produce.open_producers"),
+        *("base", "base.checks", "base.clock", "base.forks", "base.imports", "base.release", "base.urls"),
     }
-    assert not backends & {"jjq.catalog", "jjq.directory", "jjq.server", "click"}
-    assert not usage & {*EMBEDDED, *REMOTE, *OPTIONAL}
+    assert own_modules(usage - plain, "jjq") == {
+        *("base.terminal", "cli", "cli.commands", "cli.exits", "cli.invocation", "cli.parsing", "cli.usage")
+    }
+    assert "click" not in plain
+    assert not usage & {"pyarrow", "numpy", *EMBEDDED, *REMOTE, *OPTIONAL}
+    assert not backends & {"jjq.catalog", "jjq.directory", "jjq.server"}
     assert opened & {*EMBEDDED, *REMOTE, *OPTIONAL} == {*EMBEDDED}
+
+
+def test_a_command_loads_no_other_command(tmp_path):
+    with jjq.open(tmp_path, maintenance=False) as store:
+        store.create_topic("t", schema={"a": int}).push({"a": 1})
+    (loaded,) = modules_after(
+        f"from jjq.cli import main; assert main(['topic', 'list', '--store', {str(tmp_path)!r}]) == 0"
+    )
+    other_commands = {"channels", "export", "maintenance", "pipes", "push", "serve", "sql", "tail", "tokens"}
+    assert own_modules(loaded, "jjq.cli") & {"topics", *other_commands} == {"topics"}
+    assert not loaded & {"jjq.server", "jjq.loading.sources", "asyncio", "ssl", *REMOTE, *OPTIONAL}
+
+
+def test_spark_finds_the_data_source_without_loading_arrow():
+    plain, found = modules_after("import pyspark_jjq", "pyspark_jjq.DefaultSource")
+    assert not plain & {"pyarrow", "pyspark", "jjq"}
+    assert not found & {"jjq.store", "pyspark_jjq.read", "pyspark_jjq.write"}
 
 
 @pytest.mark.slow
@@ -201,3 +224,85 @@ with store:
 @pytest.mark.slow
 def test_first_use_with_a_frozen_clock_keeps_the_real_date_classes(tmp_path):
     assert run_python("-c", FROZEN, tmp_path) == "2020-01-02\n"
+
+
+# freezegun reads every attribute of every module while it has replaced the clock, and so resolves the lazy imports.
+# It later restores the modules' globals, but not what a module has put in a table, a default or a class.
+LOADED_WHILE_FROZEN = """
+import datetime, gc, importlib, pkgutil, sys, time, types
+import jjq.store, pandas, pyspark.sql, pyspark_jjq
+
+real_clock = time.monotonic
+fakes = {name: type("Fake", (getattr(datetime, name),), {}) for name in ("date", "datetime")}
+vars(datetime).update(fakes)
+fakes["monotonic"] = time.monotonic = lambda: real_clock()
+names = [
+    module.name
+    for package in (jjq, pyspark_jjq)
+    for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}.")
+    if not module.name.endswith("__main__")
+]
+
+def has_fake(value, depth=0):
+    if any(value is fake for fake in fakes.values()):
+        return True
+    is_foreign = isinstance(value, type | types.FunctionType) and "jjq" not in str(value.__module__)
+    is_namespace = isinstance(value, types.ModuleType) or type(value) is dict and "__builtins__" in value
+    is_instance = isinstance(value, fakes["date"].__base__)
+    if is_foreign or is_namespace or is_instance or depth == 4:
+        return False
+    return any(has_fake(part, depth + 1) for part in gc.get_referents(value))
+
+for module in map(importlib.import_module, names):
+    for name in dir(module):
+        value = getattr(module, name)
+        is_own = not isinstance(value, type | types.FunctionType) or value.__module__ == module.__name__
+        if is_own and not name.startswith("__") and has_fake(value):
+            print(module.__name__, name)
+"""
+
+
+@pytest.mark.slow
+def test_every_lazy_import_resolves_and_no_module_keeps_a_frozen_clock():
+    assert run_python("-c", LOADED_WHILE_FROZEN) == ""
+
+
+WITHOUT_EXTRAS = """
+import contextlib, sys
+sys.modules.update(dict.fromkeys(sys.argv[2:]))
+import jjq, jjq.migration, jjq.recovery
+
+with jjq.open(sys.argv[1], maintenance=False) as store:
+    topic = store.create_topic("t", schema={"a": int})
+    topic.push({"a": 1})
+    store.create_topic("raw")
+    database = "postgresql://127.0.0.1:1/none"
+    calls = [
+        lambda: store.delete_rows("t", "a = 1"),
+        lambda: store.sql("DELETE FROM t"),
+        lambda: store.export_delta("t", f"{sys.argv[1]}-delta"),
+        lambda: store.create_pipe("raw", "decoded", format="avro", registry="http://127.0.0.1:1"),
+        lambda: store.create_pipe("raw", "decoded", format="protobuf", registry="http://127.0.0.1:1"),
+        lambda: jjq.open(database),
+        lambda: jjq.recovery.repair(database),
+        lambda: jjq.migration.upgrade(database),
+        lambda: jjq.migration.migrate(sys.argv[1], database, data=f"{sys.argv[1]}-data"),
+    ]
+    for call in calls:
+        try:
+            call()
+        except jjq.InvalidArgument as error:
+            print(error.message.partition("pip install")[2])
+    assert [topic.name for topic in store.topics()] == ["raw", "t"] and topic.count() == 1 and not store.pipes()
+for name, module in list(sys.modules.items()):
+    for attribute in dir(module) if name.startswith("jjq") else ():
+        with contextlib.suppress(ImportError):  # all that freezegun allows
+            getattr(module, attribute)
+"""
+
+
+def test_missing_extra_is_reported_before_any_change(tmp_path):
+    needed = ["sqlglot", "duckdb", "deltalake", "fastavro", "ptars", *["psycopg"] * 4]
+    advice = run_python("-c", WITHOUT_EXTRAS, tmp_path / "store", *needed).splitlines()
+    assert [package for package, line in zip(needed, advice, strict=True) if package not in line] == []
+    assert [path.name for path in tmp_path.iterdir()] == ["store"]

@@ -28,7 +28,7 @@ def find_javac():
 def test_javac_has_no_warning(tmp_path):
     sources, jars = JAVA.rglob("*.java"), Path(pyspark.__file__).with_name("jars")
     # The manifests of Spark's jars name files that it does not ship, which is all that `path` would report.
-    options = ["-Xlint:all,-path", "-Werror", "-proc:none", "-J-XX:TieredStopAtLevel=1"]
+    options = ["--release", "17", "-Xlint:all,-path", "-Werror", "-proc:none", "-J-XX:TieredStopAtLevel=1"]
     done = subprocess.run(
         [required(find_javac), *options, "-cp", jars / "*", "-d", tmp_path, *sources], capture_output=True
     )

@@ -67,7 +67,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: jjq
-          image: jjq:0.19.0.dev0
+          image: jjq:VERSION
           args: [maintain, --follow, --metrics-host, 0.0.0.0, --metrics-port, "4752"]
           envFrom:
             - secretRef: {name: jjq-credentials}
@@ -131,7 +131,7 @@ spec:
             matchLabels: {app: jjq}
       containers:
         - name: jjq
-          image: jjq:0.19.0.dev0
+          image: jjq:VERSION
           args: [serve, --no-maintenance]
           envFrom:
             - secretRef: {name: jjq-credentials}

@@ -17,9 +17,9 @@ import pytest
 from pyspark.sql.pandas.types import from_arrow_schema
 
 import jjq
+from jjq.base.release import VERSION
 from pyspark_jjq import adapter
 from pyspark_jjq.adapter import jar, messages
-from pyspark_jjq.adapter.release import RELEASE
 from pyspark_jjq.host.link import Link, LinkClosedError
 from pyspark_jjq.host.processes import READY
 from pyspark_jjq.store_cache import MAX_UNUSED
@@ -49,7 +49,7 @@ class Caller(Link):
 
 
 class Host:
-    def __init__(self, stack, jar_release=RELEASE, **variables):
+    def __init__(self, stack, jar_release=VERSION, **variables):
         command = [sys.executable, "-m", "pyspark_jjq.host", jar_release, pyspark.__version__, ""]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
         self.process = stack.enter_context(subprocess.Popen(command, env=os.environ | variables, text=True, **pipes))
@@ -185,7 +185,7 @@ def test_driver_and_tasks_refuse_the_jar_of_another_release(stack, argument, nam
 
 def test_the_jar_has_the_release_of_jjq_and_the_ready_line_of_the_host():
     java = jar.sources()["jjq/spark/host/Host.java"].decode()
-    assert f'RELEASE = "{jjq.__version__}"' in java, "set RELEASE in pyspark_jjq/adapter/release.py"
+    assert f'RELEASE = "{jjq.__version__}"' in java
     assert f'READY = "{READY}"' in java
 
 

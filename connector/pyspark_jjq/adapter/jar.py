@@ -24,9 +24,10 @@ import pyspark
 from py4j.protocol import Py4JJavaError
 from pyspark.find_spark_home import _find_spark_home
 
-from pyspark_jjq.adapter.release import RELEASE, UNNAMED_RELEASE
+from jjq import JjqError
+from jjq.base.release import VERSION
+from pyspark_jjq.adapter.release import UNNAMED_RELEASE
 from pyspark_jjq.minimum_spark import require_spark_4
-lazy from jjq import JjqError
 
 # `register` imports this module before it starts the host, so it imports neither jjq nor `versions`, which load Arrow.
 SPARK = tuple(map(int, pyspark.__version__.split(".")[:2]))
@@ -53,7 +54,7 @@ def sources() -> dict[str, bytes]:
 
     def prepare(text: bytes) -> bytes:
         text = _VERSIONED_BLOCK.sub(blank_if_newer, _VERSIONED_IMPORT.sub(blank_if_newer, text))
-        return text.replace(_RELEASE_PLACEHOLDER, RELEASE.encode())
+        return text.replace(_RELEASE_PLACEHOLDER, VERSION.encode())
 
     return {path: prepare(text) for path, text in _read_files(resources.files("pyspark_jjq.adapter") / "java")}
 
@@ -95,7 +96,7 @@ def write_jar(target: Path, gateway: Any = None) -> None:
             _compile_in_new_jvm(files, classes)
         with zipfile.ZipFile(jar, "w", zipfile.ZIP_DEFLATED) as archive:
             archive.writestr(marker, b"")
-            archive.writestr(_RELEASE_ENTRY, RELEASE)
+            archive.writestr(_RELEASE_ENTRY, VERSION)
             for class_file in sorted(classes.rglob("*.class")):
                 archive.write(class_file, class_file.relative_to(classes))
             # Format names ignore case, but class names do not, so add a copy of the class for each spelling of "jjq".

@@ -1,7 +1,6 @@
 """Killing channel producers and consumers causes no loss and no unexplained redelivery."""
 
 import itertools
-import multiprocessing
 import random
 import time
 from collections.abc import Callable
@@ -13,6 +12,7 @@ import pytest
 
 import jjq
 from tests.crash.channel_load import ACK_TIMEOUT_S, CHANNEL, TOPIC, consume, push
+from tests.support.child_processes import CONTEXT
 from tests.support.stores import assert_intact
 from tests.support.tiers import by_tier
 
@@ -84,10 +84,8 @@ def run(place: Path, pushing: int, consuming: int, seconds: float) -> tuple[jjq.
     store = jjq.open(place / "store")
     store.create_topic(TOPIC, partitions=2, sync="none", segment_rows=2000)
     store.channel(TOPIC, CHANNEL, create=True, ack_timeout=ACK_TIMEOUT_S, max_attempts=None)
-    context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(["jjq"])  # makes new processes start quickly
-    pushers = Crowd(context, push, store.path, journals, pushing)
-    consumers = Crowd(context, consume, store.path, journals, consuming)
+    pushers = Crowd(CONTEXT, push, store.path, journals, pushing)
+    consumers = Crowd(CONTEXT, consume, store.path, journals, consuming)
     choice = random.Random(7)
     until = time.monotonic() + seconds
     while time.monotonic() < until or min(len(pushers.killed), len(consumers.killed)) < KILLS:

@@ -1,6 +1,5 @@
 """Every acknowledged record is stored once when concurrent writers are killed at random."""
 
-import multiprocessing
 import random
 import time
 from collections.abc import Iterator
@@ -14,10 +13,10 @@ import pytest
 
 import jjq
 from tests.crash import workers
+from tests.support.child_processes import CONTEXT
 from tests.support.stores import assert_intact
 from tests.support.tiers import by_soak, by_tier
 
-CONTEXT = multiprocessing.get_context("forkserver")
 KINDS = (*workers.WRITES, "maintain")
 LONGEST_S = 0.003  # maximum delay from a process's last report to its kill; longer than any call on an idle machine
 
@@ -89,8 +88,6 @@ class Killer:
 
 @pytest.fixture
 def path(tmp_path: Path) -> Path:
-    # Preload what each child would import: pytest, which its parent runs, and pandas, which pyarrow looks for.
-    CONTEXT.set_forkserver_preload(["pandas", "pytest", "tests.crash.workers", "jjq.maintenance"])
     with jjq.open(tmp_path / "store") as store:
         store.create_topic(workers.TOPIC, partitions=2, segment_rows=40)
     return tmp_path / "store"
@@ -161,7 +158,7 @@ def kill_many(path: Path, reader: Connection, kills: int, seed: int) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_repeated_kills_lose_nothing_that_was_acknowledged(path: Path, reader: Connection) -> None:
-    kill_many(path, reader, kills=by_tier(default=10, full=200), seed=1)
+    kill_many(path, reader, kills=by_tier(default=25, full=200), seed=1)
 
 
 @pytest.mark.soak

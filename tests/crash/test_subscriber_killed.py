@@ -1,6 +1,5 @@
 """A killed consumer releases its lock, keeps its commits, and has uncommitted records redelivered."""
 
-import multiprocessing
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
@@ -8,6 +7,7 @@ from typing import Any
 import pytest
 
 import jjq
+from tests.support.child_processes import CONTEXT
 
 pytestmark = pytest.mark.slow
 
@@ -43,11 +43,10 @@ def store(tmp_path: Path) -> Any:
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("commit", [True, False])
 def test_a_consumer_killed_between_polls_frees_the_subscriber_and_loses_nothing(store: jjq.Store, commit: bool) -> None:
-    context = multiprocessing.get_context("spawn")
     committed = 0
     for _ in range(3):
-        theirs, mine = context.Pipe()
-        child = context.Process(target=consume, args=(store.path, mine, commit))
+        theirs, mine = CONTEXT.Pipe()
+        child = CONTEXT.Process(target=consume, args=(store.path, mine, commit))
         child.start()
         mine.close()
         expected = committed
@@ -66,11 +65,10 @@ def test_a_consumer_killed_between_polls_frees_the_subscriber_and_loses_nothing(
 
 
 def test_process_killed_during_pop_loses_at_most_one_record(store: jjq.Store) -> None:
-    context = multiprocessing.get_context("spawn")
     seen: list[int] = []
     for _ in range(4):
-        theirs, mine = context.Pipe()
-        child = context.Process(target=pop_for_ever, args=(store.path, mine))
+        theirs, mine = CONTEXT.Pipe()
+        child = CONTEXT.Process(target=pop_for_ever, args=(store.path, mine))
         child.start()
         mine.close()
         seen += [theirs.recv() for _ in range(20)]

@@ -1,15 +1,14 @@
 """Adding partitions while several processes push and read."""
 
-import multiprocessing
 from multiprocessing.connection import Connection
 from multiprocessing.synchronize import Event
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 import jjq
 from jjq.access.topic_state import partition_of
+from tests.support.child_processes import CONTEXT
 from tests.support.consumer_loops import pop_until
 from tests.support.stores import assert_intact
 
@@ -54,20 +53,19 @@ def receive_until(path: Path, done: Event, results: Connection) -> None:
 
 
 def test_no_loss_duplicates_or_reordering_while_a_topic_grows(tmp_path: Path) -> None:
-    context: Any = multiprocessing.get_context("spawn")
     with jjq.open(tmp_path / "store") as store:
         store.create_topic("t", partitions=SIZES[0], sync="none")
         store.create_subscriber("t", "s")
         store.channel("t", "c", create=True)
-        done = context.Event()
-        results = [context.Pipe(duplex=False) for _ in range(4)]
-        pipes = [context.Pipe() for _ in range(3)]
+        done = CONTEXT.Event()
+        results = [CONTEXT.Pipe(duplex=False) for _ in range(4)]
+        pipes = [CONTEXT.Pipe() for _ in range(3)]
         consumers = [
-            context.Process(target=act, args=(store.path, done, results[i][1]))
+            CONTEXT.Process(target=act, args=(store.path, done, results[i][1]))
             for i, act in enumerate((pop_until, pop_until, receive_until, receive_until))
         ]
         producers = [
-            context.Process(target=produce, args=(store.path, i, how, pipes[i][1]))
+            CONTEXT.Process(target=produce, args=(store.path, i, how, pipes[i][1]))
             for i, how in enumerate(("push", "push_many", "producer"))
         ]
         for process in (*consumers, *producers):

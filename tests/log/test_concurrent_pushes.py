@@ -1,6 +1,5 @@
 """Processes push to one topic concurrently by different methods. Nothing is lost or duplicated, and they share syncs."""
 
-import multiprocessing
 import os
 from collections.abc import Callable
 from multiprocessing.connection import Connection
@@ -11,12 +10,12 @@ import pytest
 
 import jjq
 from jjq.format.codec import BATCH, unpack_entries
+from tests.support.child_processes import CONTEXT
 from tests.support.stores import assert_intact, paths
 
 pytestmark = pytest.mark.slow
 
 COUNT = 150  # pushes per process
-CONTEXT = multiprocessing.get_context("spawn")
 
 
 def name(number: int, call: int, at: int = 0) -> bytes:

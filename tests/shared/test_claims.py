@@ -186,6 +186,8 @@ def test_claim_of_many_partitions_takes_two_statements(shared):
 STOPS_BEFORE_ITS_SWAP = """
 import sys, jjq
 from jjq.catalog.history import HistoryCatalog
+from jjq.postgres import heartbeats
+heartbeats.LIFETIME_S = 4
 HistoryCatalog.swap = lambda *_: (print("uploaded", flush=True), input())
 jjq.open(sys.argv[1], maintenance=False).maintain()
 """

@@ -1,6 +1,5 @@
 """Several processes create the same store concurrently."""
 
-import multiprocessing
 from multiprocessing.synchronize import Barrier
 from pathlib import Path
 
@@ -8,6 +7,7 @@ import pytest
 
 import jjq
 from jjq.directory import layout
+from tests.support.child_processes import CONTEXT
 from tests.support.stores import assert_intact
 
 pytestmark = pytest.mark.slow
@@ -21,10 +21,9 @@ def open_many(places: list[Path], barrier: Barrier) -> None:
 
 
 def test_concurrent_first_opens_create_one_store(tmp_path: Path) -> None:
-    context = multiprocessing.get_context("spawn")
-    barrier = context.Barrier(4, timeout=60)
+    barrier = CONTEXT.Barrier(4, timeout=60)
     places = [tmp_path / str(number) for number in range(40)]
-    processes = [context.Process(target=open_many, args=(places, barrier)) for _ in range(4)]
+    processes = [CONTEXT.Process(target=open_many, args=(places, barrier)) for _ in range(4)]
     for process in processes:
         process.start()
     for process in processes:

@@ -1,6 +1,5 @@
 """Sharing a channel between processes and threads, and waking blocked consumers."""
 
-import multiprocessing
 import os
 import socket
 import threading
@@ -14,6 +13,7 @@ import pytest
 import jjq
 from tests.support.brokers import serving
 from tests.support.channels import values
+from tests.support.child_processes import CONTEXT
 from tests.support.stores import assert_intact
 
 pytestmark = pytest.mark.slow
@@ -53,9 +53,8 @@ class Other:
     """A consumer in a process of its own."""
 
     def __init__(self, path: Path, settings: dict[str, Any]) -> None:
-        context = multiprocessing.get_context("spawn")
-        self.pipe, theirs = context.Pipe()
-        self.process = context.Process(target=consume, args=(path, theirs, settings), daemon=True)
+        self.pipe, theirs = CONTEXT.Pipe()
+        self.process = CONTEXT.Process(target=consume, args=(path, theirs, settings), daemon=True)
         self.process.start()
         theirs.close()
         assert self.pipe.recv() == "ready"

@@ -1,17 +1,16 @@
 """A subscriber misses no records when it moves from history to live data."""
 
 import asyncio
-import multiprocessing
 import random
 from collections.abc import Iterator
 from multiprocessing.synchronize import Event
 from pathlib import Path
-from typing import Any
 
 import pyarrow as pa
 import pytest
 
 import jjq
+from tests.support.child_processes import CONTEXT
 from tests.support.stores import assert_intact
 from tests.support.tiers import by_soak, by_tier
 
@@ -70,12 +69,11 @@ async def take_async(subscriber: jjq.Subscriber, count: int) -> list[jjq.Record]
 
 
 def join_often(path: Path, times: int, seed: int) -> None:
-    context: Any = multiprocessing.get_context("spawn")
-    stop = context.Event()
+    stop = CONTEXT.Event()
     chance = random.Random(seed)
     with jjq.open(path) as store:
         topic = store.create_topic("t", sync="none", segment_rows=40)
-        producer = context.Process(target=push_without_end, args=(path, stop, seed))
+        producer = CONTEXT.Process(target=push_without_end, args=(path, stop, seed))
         producer.start()
         try:
             for _ in range(times):

@@ -19,6 +19,7 @@ from jjq.base.patterns import compile_glob
 from jjq.directory.coordinator import FileRegistration
 from jjq.engine.write import ephemeral
 from jjq.system import files, notification
+from tests.support.child_processes import CONTEXT
 from tests.support.messages import mentioning
 from tests.support.stores import open_files_under
 
@@ -116,9 +117,8 @@ def test_new_topics_of_another_process_are_noticed_immediately(
     store: jjq.Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(notification, "_SAFETY_POLL_S", 3600.0)
-    context = multiprocessing.get_context("spawn")
-    answers, theirs = context.Pipe()
-    process = context.Process(target=publish_to_new_topics, args=(store.path, theirs))
+    answers, theirs = CONTEXT.Pipe()
+    process = CONTEXT.Process(target=publish_to_new_topics, args=(store.path, theirs))
     with store.pubsub(ignore_subscribe_messages=True, decode_responses=True) as subscription:
         subscription.psubscribe("log.*")
         process.start()
@@ -169,9 +169,8 @@ def test_a_forked_child_leaves_its_parents_subscription_alone(store: jjq.Store) 
 @pytest.mark.slow
 def test_subscription_inherited_only_by_a_forked_child_is_not_counted(store: jjq.Store, tmp_path: Path) -> None:
     """Its parent is dead, and the child has never used it."""
-    context = multiprocessing.get_context("spawn")
-    here, there = context.Pipe()
-    parent = context.Process(target=subscribe_and_fork, args=(tmp_path / "store", there))
+    here, there = CONTEXT.Pipe()
+    parent = CONTEXT.Process(target=subscribe_and_fork, args=(tmp_path / "store", there))
     parent.start()
     there.close()
     grandchild = here.recv()
@@ -315,9 +314,8 @@ def _subscribe_and_hang(path: str, ready: multiprocessing.synchronize.Event) -> 
 
 @pytest.mark.slow
 def test_a_subscription_whose_process_died_is_found_and_removed(store: jjq.Store) -> None:
-    context = multiprocessing.get_context("spawn")
-    ready = context.Event()
-    process = context.Process(target=_subscribe_and_hang, args=(str(store.path), ready))
+    ready = CONTEXT.Event()
+    process = CONTEXT.Process(target=_subscribe_and_hang, args=(str(store.path), ready))
     process.start()
     assert ready.wait(60)
     assert store.publish("t", b"alive") == 1

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 import jjq
+from tests.support.child_processes import CONTEXT
 from tests.support.consumer_loops import pop_until
 
 pytestmark = pytest.mark.slow
@@ -70,13 +71,12 @@ def wait_for_one(path: Path, how: str, ready: Connection, result: Connection) ->
 @pytest.mark.parametrize("how", ["pop", "iteration"])
 @pytest.mark.parametrize("end", ["push", "delete topic", "delete subscriber"])
 def test_wait_in_another_process_ends_on_a_record_or_an_error(tmp_path: Path, how: str, end: str) -> None:
-    context = multiprocessing.get_context("spawn")
     with jjq.open(tmp_path / "store") as store:
         topic = store.create_topic("t", partitions=PARTITIONS)
         store.create_subscriber("t", "s")
-        is_ready, ready = context.Pipe(duplex=False)
-        gets, result = context.Pipe(duplex=False)
-        waiter = context.Process(target=wait_for_one, args=(store.path, how, ready, result))
+        is_ready, ready = CONTEXT.Pipe(duplex=False)
+        gets, result = CONTEXT.Pipe(duplex=False)
+        waiter = CONTEXT.Process(target=wait_for_one, args=(store.path, how, ready, result))
         waiter.start()
         is_ready.recv()
         if end == "push":

@@ -49,7 +49,7 @@ def store(request, tmp_path):
         yield store
 
 
-@pytest.mark.sampled(2, fast=1)
+@pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize(
     ("method", "arguments", "owners"),
     [

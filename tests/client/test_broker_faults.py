@@ -384,7 +384,6 @@ def test_a_table_read_and_a_lookup_resume_after_a_disconnect(store: jjq.Store, n
         assert (len(expected), network.connections > connections) == (5142, True)
 
 
-@pytest.mark.sampled(4)
 @pytest.mark.parametrize(
     "change",
     [

@@ -127,7 +127,6 @@ def test_segments_are_read_from_their_owners_and_cached_once(cluster, client, st
         assert values(client.topic("sharded")) == expected
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", ["value", "large", "batch", "commit", "rows", "writer"])
 def test_a_write_whose_reply_is_lost_is_not_repeated_on_the_next_broker(cluster, client, topic, kind):
     value = bytes(300_000 if kind == "large" else 1)

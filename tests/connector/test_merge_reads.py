@@ -49,7 +49,7 @@ def test_rows_are_those_with_the_keys_at_the_read_point(store, key):
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(8)
 @pytest.mark.embedded
 @pytest.mark.parametrize(
     "values",

@@ -123,7 +123,7 @@ def test_a_range_that_cannot_hold_a_record_warns(
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize(
     "where",
     [

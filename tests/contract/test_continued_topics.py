@@ -168,7 +168,7 @@ WRITERS = {
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(7)
 @pytest.mark.parametrize("writer", WRITERS)
 def test_an_idle_handle_follows_corrections_after_their_topics_are_erased(store, reopen, writer, monkeypatch):
     monkeypatch.setattr(continuation, "_EARLIER_IDS", 1)

@@ -29,7 +29,7 @@ def shown(store, where):
     return {row[0] for row in store.sql(f"SELECT id FROM t WHERE {where}").fetchall()}
 
 
-@pytest.mark.sampled(4, fast=1)
+@pytest.mark.sampled(10, fast=1)
 @pytest.mark.embedded
 @pytest.mark.parametrize(
     ("template", "number"),
@@ -50,7 +50,7 @@ def test_condition_that_depends_on_float_rounding_is_refused_with_advice(store, 
     assert remaining() == {1, 2, 3} - expected
 
 
-@pytest.mark.sampled(4, fast=2)
+@pytest.mark.sampled(10, fast=2)
 @pytest.mark.embedded
 @pytest.mark.parametrize(
     "where",

@@ -35,7 +35,6 @@ def staged(store: jjq.Store, *each: dict[str, Any]) -> list[jjq.StagedFile]:
         return [jjq.StagedFile.from_json(file.to_json()) for file in stage.finish()]
 
 
-@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("old", "first", "given", "second", "merged"),
     [

@@ -179,7 +179,7 @@ def test_flipped_bit_in_any_byte_is_detected_by_a_new_reader(damaged: Damaged, r
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("read", READERS.values(), ids=READERS)
 def test_zeroed_range_is_detected_anywhere(damaged: Damaged, read: Read) -> None:
     whole = damaged.whole
@@ -217,7 +217,7 @@ def test_a_missing_file_is_noticed(damaged: Damaged, read: Read) -> None:
     assert damaged.notices("missing", read)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("read", READERS.values(), ids=READERS)
 @pytest.mark.slow
 def test_misdirected_block_is_detected(damaged: Damaged, read: Read) -> None:

@@ -30,7 +30,7 @@ ROOMS = 12  # number of free-space levels to try
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(5)
+@pytest.mark.sampled(11)
 @pytest.mark.parametrize("sync", ["always", "none"])
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=str)
 def test_operation_on_a_full_disk_is_atomic(scenario: Scenario, sync: str, place: Path) -> None:

@@ -28,7 +28,7 @@ def attempt(scenario: Scenario, store: jjq.Store) -> JjqError | None:
     return None
 
 
-@pytest.mark.sampled(4, fast=3)
+@pytest.mark.sampled(11, fast=3)
 @pytest.mark.parametrize("for_good", [False, True], ids=["once", "until mended"])
 @pytest.mark.parametrize("sync", SYNC_MODES)
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=str)

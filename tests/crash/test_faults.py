@@ -96,7 +96,7 @@ def lost_end(failed: Operation, state: State, before: State, store: jjq.Store) -
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(5)
+@pytest.mark.sampled(11)
 @pytest.mark.parametrize("sync", SYNC_MODES)
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=str)
 def test_failed_operation_is_atomic(scenario: Scenario, sync: str, place: Path) -> None:

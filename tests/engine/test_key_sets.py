@@ -43,7 +43,6 @@ def test_empty_set_has_no_key():
     assert not list(KeySet().select([pa.record_batch({"_key": [b"1"]})]))
 
 
-@pytest.mark.sampled(4)
 def test_set_selects_rows_and_subtracts_keys(draw):
     keys = random_keys(draw)
     other_keys = random_keys(draw)

@@ -83,7 +83,7 @@ def test_batches_of_several_parts_come_in_order(store):
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("how", ["sync", "async"])
 @pytest.mark.parametrize("event", ["push", "stop", "delete"])
 def test_a_wait_ends_early(store, how, event):

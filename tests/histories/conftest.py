@@ -6,6 +6,7 @@ import uuid
 import pytest
 
 from tests.histories.running import new_processes, new_site, scale_down
+from tests.support.tiers import QUICK_TIERS, tier_of
 
 
 @pytest.fixture(scope="module")
@@ -17,10 +18,10 @@ def processes():
 
 @pytest.fixture
 def sites(request, tmp_path, monkeypatch):
-    """A function that creates a store. A directory store can be migrated if the test is marked `slow` and not `core`."""
+    """A function that creates a store. A directory store can be migrated unless `./run test` runs the case."""
     scale_down(monkeypatch.setattr)
-    numbers, markers = itertools.count(), {marker.name for marker in request.node.iter_markers()}
-    database = request.getfixturevalue("database") if markers & {"slow", "soak"} and "core" not in markers else None
+    numbers = itertools.count()
+    database = None if tier_of(request.node) in QUICK_TIERS else request.getfixturevalue("database")
 
     def create(backend, **settings):
         url = database and f"{database.url}?schema=s{uuid.uuid4().hex}"

@@ -17,7 +17,7 @@ from tests.support.loading import load
 USUAL = '{"n": 1, "x": 0.125, "at": "2021-06-07", "tags": [], "o": {}, "none": null}\n'
 
 
-@pytest.mark.sampled(5, fast=2)
+@pytest.mark.sampled(fast=2)
 @pytest.mark.parametrize(
     "unusual",
     [

@@ -75,7 +75,7 @@ def matching(where):
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("way", ["embedded", pytest.param("remote", marks=pytest.mark.slow)])
 def test_library_filters_by_nested_fields(stores, way):
     topic = stores[way].topic("t")

@@ -20,7 +20,6 @@ def displayed(error: BaseException) -> str:
     return "".join(traceback.format_exception(error)) + repr(vars(error))
 
 
-@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     "url",
     [

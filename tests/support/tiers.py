@@ -27,7 +27,8 @@ from typing import Any
 
 import pytest
 
-TIERS = ("fast", "core", "extended", "all")
+QUICK_TIERS = ("fast", "core")
+TIERS = (*QUICK_TIERS, "extended", "all")
 ONLY_IN_ALL = frozenset({"exhaustive", "soak"})
 SERVER_FIXTURES = frozenset({"postgres", "minio", "azurite"})
 # The shares of the tests of every backend that CI repeats on a shared store and through a broker.
@@ -53,7 +54,7 @@ _long_soak = False
 
 def is_quick() -> bool:
     """Whether this run leaves out the slow tests."""
-    return _tier in ("fast", "core")
+    return _tier in QUICK_TIERS
 
 
 def by_tier[T](*, default: T, full: T) -> T:

@@ -108,7 +108,7 @@ def test_writer_matches_the_model_in_a_directory(tmp_path, writer, kind, event):
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(12)
 @pytest.mark.parametrize(("writer", "kind", "event"), CASES)
 def test_writer_matches_the_model_through_a_broker(tmp_path, writer, kind, event):
     settings = ServerSettings(store=tmp_path / "store", flight_port=0)

@@ -103,7 +103,7 @@ def test_detaching_a_large_object_is_refused_in_a_rewrite_and_otherwise_logged(s
     assert [loss for loss in LOSSES if loss in caplog.text] == ["large objects"]
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.sampled(10)
 @every_overwrite
 @pytest.mark.parametrize(
     ("key", "change", "precondition", "rows"),

@@ -294,7 +294,7 @@ def test_a_slow_consumer_catches_up_from_storage_and_returns(store):
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("timeout", [0.001, None])
 @pytest.mark.parametrize("change", ["requeue", "unpause", "die"])
 def test_a_change_without_a_notification_is_seen_before_a_wait_ends_empty(store, change, timeout, monkeypatch):

@@ -267,7 +267,7 @@ BROKEN_CHAINS: dict[str, tuple[str, str]] = {
 }  # fmt: skip
 
 
-@pytest.mark.sampled(4, fast=1)
+@pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize(("code", "statement"), BROKEN_CHAINS.values(), ids=BROKEN_CHAINS)
 def test_a_catalog_that_contradicts_itself_is_found(store: jjq.Store, code: str, statement: str) -> None:
     fill(store)

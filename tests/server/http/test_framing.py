@@ -130,7 +130,6 @@ def test_no_route_acknowledges_an_incomplete_body(
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "message",
     [

@@ -102,7 +102,7 @@ def test_uncertain_tables_are_errors(front):
     assert front.code("GET", "/api/topics/t/table", params={"end": "2020-01-01T00:00:00Z"})[1] == "data_loss"
 
 
-@pytest.mark.sampled(3, fast=1)
+@pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize("keys", [[], [None], [1, "x"], [{"name": "a"}], [[1, 2]], [{"id": 1, "other": 2}], 1])
 def test_invalid_deletes_write_nothing(front, users, keys):
     assert front.code("POST", "/api/topics/t/deletes", content=json.dumps({"keys": keys}), headers=JSON)[0] == 400

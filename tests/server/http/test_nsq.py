@@ -37,7 +37,7 @@ def test_mpub_pushes_each_line_or_each_frame(front: RunningServer) -> None:
     assert values(front, "frames") == [b"one\n", b"\0\xff"]
 
 
-@pytest.mark.sampled(5, fast=1)
+@pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize(
     ("path", "body", "status", "message"),
     [

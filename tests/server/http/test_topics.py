@@ -46,7 +46,7 @@ def test_topic_is_created_altered_described_and_deleted(front: RunningServer) ->
     assert front.code("GET", "/api/topics/flights") == (404, "topic_not_found")
 
 
-@pytest.mark.sampled(5, fast=1)
+@pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize(
     ("body", "code"),
     [

@@ -131,7 +131,6 @@ def test_pip_failure_ends_setup_with_its_output(setup: Callable[..., subprocess.
     assert not (tmp_path / ".venv" / ".installed").exists()
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("failing", ["nothing", "ruff", "lint-imports", "mypy", "tests"])
 def test_the_test_command_fails_if_any_of_its_checks_fails(setup, tmp_path, failing):
@@ -141,3 +140,11 @@ def test_the_test_command_fails_if_any_of_its_checks_fails(setup, tmp_path, fail
     process = setup(HERE, command="test --fast", FAILS=failing)
     process.communicate()
     assert process.returncode == (failing != "nothing")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("failing", "code"), [("nothing", 0), ("tests", 1)])
+def test_a_selection_by_markers_runs_its_tier_without_lint(setup, failing, code):
+    process = setup(HERE, command="test --fast -m slow", FAILS=failing)  # this repository has no ruff
+    process.communicate()
+    assert process.returncode == code

@@ -45,6 +45,8 @@ def setup(tmp_path: Path) -> Callable[..., subprocess.Popen[bytes]]:
     (java.parents[1] / "release").write_text('JAVA_VERSION="25.0.1"\n')
     (tmp_path / "run").write_bytes((ROOT / "run").read_bytes())
     (tmp_path / "pyproject.toml").touch()
+    (tmp_path / "broker/jjq/base").mkdir(parents=True)
+    (tmp_path / "broker/jjq/base/release.py").touch()
     environment = os.environ | {
         "REAL": sys.executable, "ASKED": str(tmp_path / "asked"), "JAVA_HOME": str(tmp_path / "java"),
     }  # fmt: skip

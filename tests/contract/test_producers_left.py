@@ -93,16 +93,30 @@ atexit.register(lambda: print(store.topic("t").offsets()[0].end))
 producer = store.producer(linger_ms=60_000)
 producer.push("t", b"first")
 """
-# Simulates a disk that stays full.
+# Exits with 1,000 records for a disk that stays full. Only an interrupt can end the flush, which would retry for a day.
 INTERRUPTED = """
-import errno, os, signal
+import errno, multiprocessing, os, signal, sys
+import jjq
 from jjq.system import files
 
 def full(fd):
-    os.write(1, b"tried\\n")  # in one write, because several threads sync at once
+    os.write(1, b"%d\\n" % os.getpid())  # in one write, because several threads sync at once
     raise OSError(errno.ENOSPC, "No space left on device")
 
-files.datasync = full
+def push():
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    producer = jjq.open(sys.argv[1]).producer(linger_ms=60_000, delivery_timeout_s=86_400)
+    for i in range(1000):
+        producer.push("t", b"%d" % i)
+    files.datasync = full
+
+if sys.argv[2] == "main":
+    push()
+else:
+    child = multiprocessing.get_context("fork").Process(target=push)
+    child.start()
+    child.join()
+    sys.exit(child.exitcode)
 """
 
 
@@ -253,19 +267,19 @@ def test_each_process_flushes_its_own_records(store: jjq.Store) -> None:
 
 
 @pytest.mark.embedded
-def test_interrupt_ends_the_flush_at_exit(store: jjq.Store) -> None:
+@pytest.mark.parametrize("process", ["main", "child"])
+def test_interrupt_ends_the_flush_at_exit(store: jjq.Store, process: str) -> None:
     store.create_topic("t")
-    with subprocess.Popen(
-        [sys.executable, "-c", BEGIN + INTERRUPTED, place(store)],
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
-    ) as process:
-        assert process.stdout is not None
-        assert process.stdout.readline() == "tried\n"
-        os.kill(process.pid, signal.SIGINT)
-        _, said = process.communicate(timeout=60)
-    assert process.returncode == 0
-    assert mentions(said, 1000)
-    assert "Traceback" not in said
+    command = [sys.executable, "-c", INTERRUPTED, place(store), process]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as program:
+        flushing_pid = int(program.stdout.readline())
+        os.kill(flushing_pid, signal.SIGINT)
+        try:
+            _, log = program.communicate(timeout=20)
+        except subprocess.TimeoutExpired:
+            os.kill(flushing_pid, signal.SIGKILL)
+            pytest.fail("the flush went on after the interrupt")
+    assert program.returncode == 0
+    (warning,) = log.splitlines()  # no traceback, and no record has failed by its timeout
+    assert mentions(warning, 1000, "interrupted")
     assert store.topic("t").offsets()[0].end == 0

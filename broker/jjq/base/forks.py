@@ -1,17 +1,21 @@
-"""The hooks that run around a fork.
+"""The hooks that run around a fork, and the exit handlers that survive one.
 
 Python lists the hooks once before a fork and again after it. If another thread imports a module in between, only the
 second half of that module's pair would run. This module runs each pair whole or not at all.
 """
 
+import atexit
 import contextlib
 import os
+import sys
 import threading
 from collections.abc import Callable
+from typing import Any
 
 type _Hook = Callable[[], object]
 
 _hook_pairs: list[tuple[_Hook, _Hook | None]] = []
+_exit_handlers: list[_Hook] = []
 _fork_state = threading.local()  # `count` is the number of pairs whose first hook has run for this thread's fork
 
 
@@ -23,6 +27,15 @@ def register_at_fork(
         os.register_at_fork(after_in_child=after_in_child)
         if before is not None:
             _hook_pairs.append((before, after_in_parent))
+
+
+def register_at_exit(handler: _Hook) -> None:
+    """Like `atexit.register`, but also for the children that multiprocessing forks, which discard inherited handlers.
+
+    In such a child, the handler runs after the child's own handlers. It must be safe to repeat.
+    """
+    atexit.register(handler)
+    _exit_handlers.append(handler)
 
 
 def _before_fork() -> None:
@@ -41,5 +54,13 @@ def _after_fork_in_parent() -> None:
                 hooks.callback(after_hook)
 
 
+def _after_fork_in_child() -> None:
+    """Has multiprocessing restore the exit handlers after it has discarded them, if the child turns out to be its own."""
+    util: Any = sys.modules.get("multiprocessing.util")  # an import could wait forever for a thread of the parent
+    if hasattr(util, "Finalize"):
+        for handler in _exit_handlers:
+            util.register_after_fork(handler, lambda handler: util.Finalize(None, handler, exitpriority=0))
+
+
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(before=_before_fork, after_in_parent=_after_fork_in_parent)
+    os.register_at_fork(before=_before_fork, after_in_parent=_after_fork_in_parent, after_in_child=_after_fork_in_child)

@@ -3,7 +3,6 @@
 They are written on a connection of their own, so that calls that wait for a lock cannot delay them.
 """
 
-import atexit
 import contextlib
 import json
 import os
@@ -16,6 +15,7 @@ from collections.abc import Collection, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from jjq.base.checks import live_members
+from jjq.base.forks import register_at_exit
 from jjq.errors import JjqError
 from jjq.postgres.driver import PostgresDriver
 
@@ -178,9 +178,11 @@ class Heartbeats:
 _open_heartbeats: weakref.WeakSet[Heartbeats] = weakref.WeakSet()
 
 
-@atexit.register
 def _release_all() -> None:
     """Spares the next process the wait for expiry when a program exits without closing its store."""
     for heartbeats in live_members(_open_heartbeats):
         if heartbeats._rows or heartbeats._ended_holders:
             heartbeats.close()
+
+
+register_at_exit(_release_all)

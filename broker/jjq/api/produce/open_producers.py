@@ -2,21 +2,20 @@
 
 import atexit
 import logging
-import sys
 import weakref
 from collections.abc import Callable
 from typing import Any
-lazy from multiprocessing import parent_process, util
 
 lazy import pyarrow as pa
 
 from jjq.base.checks import counted, live_members
-from jjq.base.forks import register_at_fork
+from jjq.base.forks import register_at_exit, register_at_fork
 
 log = logging.getLogger("jjq.producer")
 
 producers: weakref.WeakSet[Any] = weakref.WeakSet()  # a producer's thread keeps it alive
-_has_exit_handlers = False
+_has_flush_handler = False
+_is_exit_interrupted = False
 
 
 def close_all(store: object = None) -> None:
@@ -39,10 +38,13 @@ def flush_all() -> None:
 
 def _write_at_exit(write: Callable[[], object]) -> None:
     """Runs an exit handler. On Ctrl-C, gives up and logs how many records remain unwritten."""
+    global _is_exit_interrupted
+    if _is_exit_interrupted:  # `atexit.unregister` does not affect an exit that has begun
+        return
     try:
         write()
     except KeyboardInterrupt:
-        atexit.unregister(_write_at_exit)  # skip the remaining handlers too
+        _is_exit_interrupted = True
         unwritten_count = sum(producer._pending_count for producer in live_members(producers))
         log.warning(
             "interrupted during exit: %s not written",
@@ -51,23 +53,19 @@ def _write_at_exit(write: Callable[[], object]) -> None:
 
 
 # Registered early so that it runs last, after exit handlers that may still push.
-atexit.register(_write_at_exit, close_all)
+register_at_exit(lambda: _write_at_exit(close_all))
 
 
-def close_at_exit() -> None:
-    """Registers an exit handler that flushes all producers. In a multiprocessing child, they are also closed.
+def flush_at_exit() -> None:
+    """Registers an exit handler that flushes all producers.
 
     Registration happens once, when the first producer thread starts. The handler therefore runs before those
     registered earlier, which may stop a broker or remove the store's directory.
     """
-    global _has_exit_handlers
-    if _has_exit_handlers:
-        return
-    atexit.register(_write_at_exit, flush_all)
-    # multiprocessing children do not run atexit handlers.
-    if "multiprocessing" in sys.modules and parent_process() is not None:
-        util.Finalize(None, _write_at_exit, [close_all], exitpriority=0)
-    _has_exit_handlers = True
+    global _has_flush_handler
+    if not _has_flush_handler:
+        atexit.register(_write_at_exit, flush_all)
+        _has_flush_handler = True
 
 
 def _before_fork() -> None:
@@ -77,8 +75,8 @@ def _before_fork() -> None:
 
 
 def _after_fork_in_child() -> None:
-    global _has_exit_handlers
-    _has_exit_handlers = False  # a child may exit in a different way
+    global _has_flush_handler
+    _has_flush_handler = False  # multiprocessing discards the handler in its children
     for producer in live_members(producers):
         producer._after_fork()
 

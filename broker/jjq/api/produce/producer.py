@@ -22,7 +22,7 @@ lazy import asyncio
 from jjq.access import append, outcomes
 from jjq.access.topic_state import Headers, Timestamp
 from jjq.api.produce.accumulator import OverflowFuture, PendingBatch, PushFuture, blames_a_record, write_together
-from jjq.api.produce.open_producers import close_at_exit, producers
+from jjq.api.produce.open_producers import flush_at_exit, producers
 from jjq.api.topic import Topic
 from jjq.base.awaiting import in_thread, on_event_loop
 from jjq.base.backoff import Backoff, retrying_until
@@ -293,7 +293,7 @@ class Producer:
             for partition in open_partitions:
                 self._close_batch_locked(self._open_batches[topic, partition])
         if self._thread is None:
-            close_at_exit()
+            flush_at_exit()
             thread = threading.Thread(target=self._run, name="jjq-producer", daemon=True)
             thread.start()
             self._thread = thread  # only now, because an interrupt may prevent the start

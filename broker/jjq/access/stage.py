@@ -13,6 +13,7 @@ from jjq.access.read_point import ReadPoint
 from jjq.access.store_state import StoreState
 from jjq.access.topic_state import TopicState
 from jjq.base.checks import check_bool, check_int, check_list, short_repr
+from jjq.base.process_bound import ProcessBound
 from jjq.columns.declared_key import DELETED
 from jjq.columns.frames import is_pandas, to_table
 from jjq.errors import InvalidArgument, TopicDeleted
@@ -33,7 +34,7 @@ class _BackendDispatch(ABCMeta):
         return super().__call__(store, default_partition=default_partition, owner=owner, **options)
 
 
-class Stage(metaclass=_BackendDispatch):
+class Stage(ProcessBound, metaclass=_BackendDispatch):
     """Writes rows to files that stay invisible until `Store.commit`. For one thread at a time.
 
     `finish` returns the files. Leaving the `with` block on an error, or without finishing, removes them.

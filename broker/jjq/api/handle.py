@@ -6,6 +6,7 @@ from typing import ClassVar, Self
 
 from jjq.access.store_state import StoreState
 from jjq.base.awaiting import in_thread
+from jjq.base.process_bound import ProcessBound
 from jjq.errors import InvalidArgument, StoreClosed, StoreReadOnly
 
 
@@ -33,7 +34,7 @@ class HidesInternals:
         return [name for name in super().__dir__() if name not in self._internal]
 
 
-class Handle(AsyncClosing):
+class Handle(AsyncClosing, ProcessBound):
     _factory: str  # the Store method that returns such a handle
 
     def __init__(self, store: StoreState) -> None:

@@ -28,6 +28,7 @@ from jjq.api.handle import HidesInternals
 from jjq.api.options import PushManyOptions, ReadOptions, TableOptions
 from jjq.base.checks import check_bool, check_int, check_version
 from jjq.base.clock import check_seek_time_us
+from jjq.base.process_bound import ProcessBound
 from jjq.base.single_columns import unwrap_column
 from jjq.base.suggestions import add_key_hint, check_keywords, suggest_keywords
 from jjq.columns.buffers import Key, key_to_bytes
@@ -80,7 +81,7 @@ class _ReadPlan(NamedTuple):
 
 
 @suggest_keywords("change_feed", "get", "get_many", "push_file", "push_many", "push_table", "read")
-class Topic(HidesInternals, TableSource, PushTarget):
+class Topic(HidesInternals, TableSource, PushTarget, ProcessBound):
     """A thread-safe handle for one topic. It is bound to the topic's `id`, not to a name that may be reused.
 
     After a correction of some rows, its next push or read moves it to the corrected topic.

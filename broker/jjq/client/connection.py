@@ -32,6 +32,7 @@ from jjq.client.address import (
 )
 from jjq.client.brokers import BrokerLink, KnownBrokers, leak
 from jjq.client.consumer_streams import ConsumerStreams
+from jjq.client.processes import FORK_ADVICE, prepare_for_grpc
 from jjq.errors import (
     BrokerUnavailable,
     InvalidArgument,
@@ -55,22 +56,8 @@ _WAIT_S = 5.0  # the longest wait of one request
 _WAIT_MAIN_S = 1.0  # shorter in the main thread, which handles signals only between requests
 # gRPC delivers batches at any address, and Arrow's query engine warns about each unaligned buffer.
 _READ_OPTIONS = pa.ipc.IpcReadOptions(ensure_alignment=pa.ipc.Alignment.DataTypeSpecific)
-_NO_FORKS = (
-    "gRPC does not survive a fork: start processes that connect with multiprocessing's spawn or forkserver, or connect in the "
-    "children only"
-)
-_connected_pid: int | None = None  # the process that connected first
 _connections: weakref.WeakSet[Connection] = weakref.WeakSet()
 log = logging.getLogger("jjq.client")
-
-
-def _check_not_forked() -> None:
-    """Raises InvalidArgument in a forked child of a connected process, where every gRPC call would hang."""
-    global _connected_pid
-    if _connected_pid is None:
-        _connected_pid = os.getpid()
-    elif _connected_pid != os.getpid():
-        raise InvalidArgument(f"this process was forked from one that was connected to a broker, and {_NO_FORKS}")
 
 
 class _RequestNumber:
@@ -145,7 +132,7 @@ class Connection:
         on_state: StateCallback | None,
     ) -> None:
         seeds = Address.parse_list(url)
-        _check_not_forked()
+        prepare_for_grpc()
         self.address = seeds[0]  # of the broker in use
         self.retry_s = check_number(retry_s, "retry_s", 0, 1e9)
         self._on_state = on_state
@@ -510,7 +497,7 @@ class Connection:
         if self._closed.is_set():
             raise StoreClosed(f"the connection to {self.address} was closed; connect again with jjq.connect")
         if os.getpid() != self._pid:
-            raise StoreClosed(f"the connection to {self.address} belongs to the parent process; {_NO_FORKS}")
+            raise StoreClosed(f"the connection to {self.address} belongs to the parent process; {FORK_ADVICE}")
 
     @property
     def closed(self) -> bool:

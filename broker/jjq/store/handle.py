@@ -40,6 +40,7 @@ from jjq.base.checks import check_bool, check_int, check_list, check_number, sho
 from jjq.base.clock import now_us
 from jjq.base.imports import late_import
 from jjq.base.patterns import check_pattern
+from jjq.base.process_bound import ProcessBound
 from jjq.base.single_columns import unwrap_column
 from jjq.base.suggestions import suggest_keywords
 from jjq.columns.copying import copy_value
@@ -96,7 +97,7 @@ _log = logging.getLogger("jjq.topic")
     "overwrite_topic",
     "redact",
 )
-class Store(AsyncClosing, HidesInternals):
+class Store(AsyncClosing, HidesInternals, ProcessBound):
     """An open store. Close it, or use a `with` block.
 
     It is thread-safe. An embedded store also works in forked children; a remote one does not. `location` is its

@@ -27,6 +27,7 @@ from jjq.api.topic import Topic
 from jjq.base.awaiting import in_thread, on_event_loop
 from jjq.base.backoff import Backoff, retrying_until
 from jjq.base.checks import Timeout, check_int, check_number, check_timeout, counted, short_repr, to_seconds
+from jjq.base.process_bound import ProcessBound
 from jjq.base.suggestions import suggest_keywords
 from jjq.columns.buffers import Key, key_to_bytes
 from jjq.columns.deferral import Delay, defer
@@ -66,7 +67,7 @@ class ProducerStore(Protocol):
 
 
 @suggest_keywords("__init__")
-class Producer:
+class Producer(ProcessBound):
     """Batches pushes and writes them in the background. Thread-safe.
 
     Close it, or use a `with` or `async with` block; otherwise `Store.close` or a normal process exit does so.

@@ -104,6 +104,25 @@ def test_date_order_comes_from_the_whole_file_or_the_flag(read, kind):
     assert read("07/06/2021|" * 20 + "30/06/2021", kind, batch_bytes=50)[0] == DAY
 
 
+@pytest.mark.parametrize(
+    ("text", "date_format"),
+    [
+        ("07/06/21 14:30:00", "%d/%m/%y %T"),
+        ("2021-06-07 14:30", "%F %R"),
+        ("06/07/21 02:30:00 PM", "%D %r"),
+        ("7.6.21 14h30", "%d.%m.%y %kh%M"),
+        ("7.6.21 2.30 PM", "%e.%m.%y %l.%M %p"),
+    ],
+)
+def test_date_format_keeps_the_time_with_any_directive(read, text, date_format):
+    assert read(text, date_format=[parse_date_format(date_format)], timezone=dt.UTC) == [INSTANT]
+
+
+@pytest.mark.parametrize("formats", [["%D", "%e/%m/%y"], ["%x", "%d/%m/%y"]])
+def test_column_chooses_between_date_formats_with_any_directive(read, formats):
+    assert read("30/06/21|07/06/21", date_format=formats)[1] == DAY
+
+
 def test_local_times_need_a_zone(read):
     with pytest.raises(InputError, match="--timezone"):
         read("2021-06-07 16:30", "timestamp")

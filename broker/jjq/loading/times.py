@@ -2,9 +2,10 @@
 
 import contextlib
 import datetime as dt
+import functools
 import re
 from collections.abc import Sequence
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from jjq.columns.iso_times import may_be_range, parse_iso
 from jjq.loading.options import AmbiguousValue
@@ -32,6 +33,12 @@ ORDER_PATTERNS = {
     "day": r"^(1[3-9]|2\d|3[01])[-/.](0?[1-9]|1[0-2])[-/.]\d{4}\b",
     "month": r"^(0?[1-9]|1[0-2])[-/.](1[3-9]|2\d|3[01])[-/.]\d{4}\b",
 }
+
+
+class _DateFormat(NamedTuple):
+    order: str  # "day" or "month" if the format starts with that number, and otherwise empty
+    has_dots: bool
+    has_time: bool
 
 
 class TimeRange(AmbiguousValue):
@@ -82,17 +89,28 @@ def _parse_with_formats(text: str, formats: Sequence[str], column: DateOrder) ->
     for pattern in formats:
         with contextlib.suppress(ValueError):
             time = dt.datetime.strptime(text, pattern)  # noqa: DTZ007 - the caller applies the zone
-            time_by_order.setdefault(_format_order(pattern), time if re.search("%[HIXc]", pattern) else time.date())
+            description = _describe_format(pattern)
+            time_by_order.setdefault(description.order, time if description.has_time else time.date())
     if time_by_order.keys() >= {"day", "month"} and time_by_order["day"] != time_by_order["month"]:
         return time_by_order[column.choose_order(text, "/")]
     # If both orders were declared but only one fits, this value proves the column's order.
-    if len(time_by_order) == 1 and "" not in time_by_order and {"day", "month"} <= set(map(_format_order, formats)):
+    declared_orders = {_describe_format(pattern).order for pattern in formats}
+    if len(time_by_order) == 1 and "" not in time_by_order and {"day", "month"} <= declared_orders:
         column.prove_order(next(iter(time_by_order)), "/")
     return next(iter(time_by_order.values()), None)
 
 
-def _format_order(date_format: str) -> str:
-    return {"%d": "day", "%m": "month"}.get(date_format[:2], "")
+@functools.lru_cache(64)
+def _describe_format(date_format: str) -> _DateFormat:
+    """Finds what a format holds by writing a sample, because many directives, such as %T and %D, stand for others."""
+    midnight = dt.datetime(1999, 11, 23, tzinfo=dt.UTC)
+    sample = midnight.strftime(date_format)
+    afternoon = midnight.replace(hour=13, minute=14, second=15)
+    return _DateFormat(
+        order={"23": "day", "11": "month"}.get(sample[:2], ""),
+        has_dots=sample[2:3] == ".",
+        has_time=afternoon.strftime(date_format) != sample,
+    )
 
 
 def _choose_order(match: re.Match[str], formats: Sequence[str], column: DateOrder) -> str:
@@ -101,7 +119,8 @@ def _choose_order(match: re.Match[str], formats: Sequence[str], column: DateOrde
     second_number = int(match["month"])
     separator = match["separator"]
     # Formats with dots apply only to dates with dots, and other formats only to other dates.
-    declared_orders = {_format_order(pattern) for pattern in formats if (pattern[2:3] == ".") == (separator == ".")}
+    descriptions = map(_describe_format, formats)
+    declared_orders = {description.order for description in descriptions if description.has_dots == (separator == ".")}
     declared_orders.discard("")
     if len(declared_orders) == 1:
         return declared_orders.pop()

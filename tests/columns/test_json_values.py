@@ -46,6 +46,7 @@ def test_number_in_a_text_column_keeps_its_text(write):
         ("double", "1" + "0" * 400, None),
         ("float", "-1" + "0" * 400, None),
         ("date", '"2026-03-01T00:00:00+01:00"', None),
+        ("time", '"24:00:00"', None),
         ("timestamp", '"2026-03-01T09:30:00+05:45"', '"2026-03-01T03:45:00Z"'),
         ("timestamp", '"2026-03-01T09:30:00+05:75"', None),
         ("timestamp", '"2026-03-01 09:30:00-0360"', None),

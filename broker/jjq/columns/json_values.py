@@ -19,7 +19,8 @@ _NUMBER = re.compile(r"[+-]?(\d+(\.\d*)?|\.\d+)([eE][+-]?\d{1,9})?", re.ASCII)
 _PLAIN_NUMBER = re.compile(r"[-+]?(0|[1-9]\d*)(\.\d+)?([eE][-+]?\d{1,4})?", re.ASCII)
 NON_FINITE = re.compile(r"[-+]?(inf|infinity|nan)", re.IGNORECASE)
 BOOLEANS = {"true": True, "false": False}
-_TIME = re.compile(r"\d\d:\d\d(:\d\d(\.\d{1,6}0*)?)?", re.ASCII)
+# `fromisoformat` would read 24:00, the end of the day, as 00:00.
+_TIME = re.compile(r"([01]\d|2[0-3]):\d\d(:\d\d(\.\d{1,6}0*)?)?", re.ASCII)
 
 
 class SpelledNumber(Decimal):

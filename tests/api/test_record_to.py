@@ -8,7 +8,7 @@ import json
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from pathlib import Path
-from typing import Annotated, Any, Literal, NamedTuple, NewType, NotRequired, TypeAliasType, TypedDict
+from typing import Annotated, Any, Literal, NamedTuple, NewType, NotRequired, ReadOnly, TypeAliasType, TypedDict
 from uuid import UUID
 
 import pyarrow as pa
@@ -89,6 +89,37 @@ def test_pushed_object_is_rebuilt(tmp_path, sent):
         store.create_topic("jobs", schema=type(sent), sync="none").push(sent)
         got = store.create_subscriber("jobs").pop().to(type(sent))
     assert (got, type(got)) == (sent, type(sent))
+
+
+class Fixed(TypedDict):
+    id: ReadOnly[int]
+    extra: ReadOnly[NotRequired[dict[str, Any]]]
+
+
+@dataclasses.dataclass(frozen=True)
+class Frozen:
+    counts: frozendict[str, int]
+    extra: frozendict[str, Any]
+
+
+@pytest.mark.parametrize(
+    ("kind", "sent"), [(Fixed, Fixed(id=1, extra={"a": [1]})), (Frozen, Frozen(frozendict(a=1), frozendict(b=[2])))]
+)
+def test_immutable_fields_are_rebuilt(tmp_path, kind, sent):
+    with jjq.open(tmp_path, maintenance=False) as store:
+        store.create_topic("jobs", schema=kind, sync="none").push(sent)
+        received = store.create_subscriber("jobs").pop().to(kind)
+    assert repr(received) == repr(sent)  # a frozendict equals a dict
+
+
+def test_constructor_may_name_a_type_that_only_type_checkers_import():
+    class Account(pydantic.BaseModel):
+        id: int
+
+        def __init__(self, session: Session | None = None, **fields):  # noqa: F821
+            super().__init__(**fields)
+
+    assert record({"id": 5}).to(Account) == Account(id=5)
 
 
 def test_columns_may_be_named_by_alias_or_in_another_case():

@@ -12,6 +12,7 @@ import inspect
 import logging
 import math
 import sys
+from annotationlib import Format
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextvars import ContextVar
 from numbers import Number
@@ -319,7 +320,7 @@ def _validate_model(kind: Any, values: FieldValues) -> Any:
     # pydantic before 2.11 lacks `by_name`, and a custom __init__ validates without it. Pass each value under its first
     # alias instead, which may be a nested path.
     fields = pydantic_fields(kind)
-    parameters = inspect.signature(kind.__init__).parameters if has_init else {}
+    parameters = inspect.signature(kind.__init__, annotation_format=Format.FORWARDREF).parameters if has_init else {}
     aliased_fields = fields.keys() - parameters if pydantic_config(kind).get("validate_by_alias", True) else set()
     inputs: dict[Any, Any] = {}
     for name, value in values.items():

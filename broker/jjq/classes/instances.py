@@ -32,7 +32,6 @@ from jjq.classes.exclusions import always_excluded_names
 from jjq.classes.json_dicts import has_text, json_depth, json_names_of, mark_structs, parse_json, with_json_names
 from jjq.errors import InvalidArgument, SchemaMismatch
 
-_UNIONS = (typing.Union, UnionType)
 _SCALARS = frozenset({bool, int, float, str, bytes, Decimal, date, datetime, time, timedelta})
 
 
@@ -148,7 +147,7 @@ def _convert_value(kind: Any, value: Any, exact: bool = False) -> Any:
             if getattr(choice, "value", choice) == value:
                 return choice
         raise _UnparsedValue(f"{short_repr(value)} is not one of {short_repr(list(arguments))}")
-    if origin in _UNIONS:
+    if origin is UnionType:
         members = [member for member in arguments if member is not NoneType]
         if len(members) > 1:
             return _convert_union(members, value, exact)
@@ -274,7 +273,7 @@ def _convert_collection(origin: type, arguments: Sequence[Any], value: Any, exac
         mapping = {_convert_value(key_type, key, exact): _convert_value(item_type, item, exact) for key, item in pairs}
         if len(mapping) < len(value):
             raise ValueError(f"the map {short_repr(value)} repeats a key")
-        return mapping
+        return frozendict(mapping) if origin is frozendict else mapping
     if isinstance(value, dict):
         if exact:
             raise ValueError(f"{short_repr(value)} is not {origin.__name__}")
@@ -288,7 +287,7 @@ def _convert_collection(origin: type, arguments: Sequence[Any], value: Any, exac
 def _allows_none(kind: Any) -> bool:
     if (alias_target := aliased_type(kind)) is not None:
         return _allows_none(alias_target)
-    if typing.get_origin(kind) in (*_UNIONS, Literal, Annotated):
+    if typing.get_origin(kind) in (UnionType, Literal, Annotated):
         return any(map(_allows_none, typing.get_args(kind)))
     if isinstance(kind, type) and issubclass(kind, enum.Enum):
         return any(member.value is None for member in kind)

@@ -10,7 +10,7 @@ from typing import Annotated, Any
 from jjq.base.checks import short_repr
 from jjq.classes.annotations import aliased_type
 
-_MAPPINGS = (dict, Mapping, MutableMapping)
+_MAPPINGS = (dict, frozendict, Mapping, MutableMapping)
 _MAX_STEPS = 60  # an alias can refer to itself
 
 
@@ -67,7 +67,7 @@ def json_depth(hint: Any) -> int | None:
         alias_target = aliased_type(hint)
         if alias_target is not None:
             hint = alias_target
-        elif origin is Annotated or (origin in (typing.Union, UnionType) and has_one_type):
+        elif origin is Annotated or (origin is UnionType and has_one_type):
             hint = arguments[0]
         elif (origin in _MAPPINGS and arguments) or (origin in (list, tuple, Sequence) and has_one_type):
             hint = arguments[-1]

@@ -130,7 +130,7 @@ def _advice_for(hint: Any) -> str:
             "everyone who reads the topic would see the secret, so push a reference to it, or declare str or bytes "
             "and pass get_secret_value()"
         )
-    if typing.get_origin(hint) in (typing.Union, UnionType):
+    if typing.get_origin(hint) is UnionType:
         return "give each member its own optional field, as in card: Card | None = None and bank: Bank | None = None"
     return "use a type such as int, list[str], 'decimal(10,2)' or Annotated[int, pa.int32()]"
 
@@ -166,11 +166,11 @@ def _generic_type(hint: Any, path: str, depth: int) -> pa.DataType | None:
     if origin is Literal:
         return _type_of_values(arguments)
     types = [_to_type(arg, path, depth + 1) for arg in arguments if arg is not NoneType and arg is not ...]
-    if origin in (dict, Mapping) and len(types) == 2:
+    if origin in (dict, frozendict, Mapping) and len(types) == 2:
         return pa.map_(types[0], _to_field("value", types[1]))
     # The members of a union or tuple must all have the same type.
     if not types or not all(has_type(types[0], other) and has_type(other, types[0]) for other in types[1:]):
         return None
-    if origin in (typing.Union, UnionType, typing.Required, typing.NotRequired):
+    if origin in (UnionType, typing.Required, typing.NotRequired, typing.ReadOnly):
         return types[0]
     return pa.list_(_to_field("item", types[0])) if origin in (list, tuple, set, frozenset, Sequence) else None

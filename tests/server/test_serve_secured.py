@@ -93,6 +93,29 @@ def test_clients_present_certificates_when_required(store: Path, certificates: C
         assert post_event(broker, b"x", context=known)
 
 
+def test_every_port_accepts_a_client_certificate_with_openssl_defaults(store, certificates, tmp_path):
+    """Such an authority states no key usage, so it fails the strict checks that Python applies by default."""
+    (tmp_path / "uses").write_text("extendedKeyUsage=clientAuth")
+    for command in (
+        "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=plain -keyout ca.key -out ca.pem",
+        "req -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=client -keyout key.pem -out request",
+        "x509 -req -in request -CA ca.pem -CAkey ca.key -set_serial 1 -extfile uses -out cert.pem",
+    ):
+        subprocess.run(["openssl", *command.split()], check=True, capture_output=True, cwd=tmp_path)
+    cert, key = tmp_path / "cert.pem", tmp_path / "key.pem"
+    known = ssl.create_default_context(cafile=certificates.authority)
+    known.load_cert_chain(cert, key)
+    stranger = ssl.create_default_context(cafile=certificates.authority)
+    stranger.load_cert_chain(certificates.client, certificates.client_key)
+    options = ("--tls-cert", certificates.server, "--tls-key", certificates.server_key)
+    with serving(store, *options, "--tls-client-ca", tmp_path / "ca.pem") as broker:
+        with jjq.connect(broker.flight, tls_ca=certificates.authority, tls_cert=cert, tls_key=key) as remote:
+            assert remote.create_topic("t").name == "t"
+        assert post_event(broker, b"x", context=known)
+        with pytest.raises(OSError):
+            post_event(broker, b"x", context=stranger)
+
+
 def test_a_token_is_rotated_and_revoked_while_the_broker_runs(store: Path) -> None:
     from jjq.server.auth.tokens import TokenFile
     from jjq.server.settings import tokens_in

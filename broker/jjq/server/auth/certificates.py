@@ -31,6 +31,8 @@ def tls_context(settings: ServerSettings) -> ssl.SSLContext | None:
             _check_file(name, path)
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
+    # Accept the client certificates that Flight accepts. An authority with openssl's defaults fails the strict checks.
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     try:
         context.load_cert_chain(settings.tls_cert, settings.tls_key, password=_refuse_password)
     except (ssl.SSLError, ValueError) as error:

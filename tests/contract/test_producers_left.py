@@ -93,6 +93,21 @@ atexit.register(lambda: print(store.topic("t").offsets()[0].end))
 producer = store.producer(linger_ms=60_000)
 producer.push("t", b"first")
 """
+# The interpreter closes the generator after the exit handlers, when other threads can no longer run.
+CLOSED_BY_FINALISER = """
+def use_store():
+    with store, producer, store.create_subscriber("t") as subscriber:
+        producer.flush()
+        subscriber.poll(1)
+        store.create_topic("synced", sync="interval").push(b"v")
+        with store.channel("synced", "work", create=True, start="earliest") as channel:
+            channel.receive(1, timeout=5)
+            producer.push("t", b"own 1000")
+            yield
+
+suspended = use_store()
+next(suspended)
+"""
 # Exits with 1,000 records for a disk that stays full. Only an interrupt can end the flush, which would retry for a day.
 INTERRUPTED = """
 import errno, multiprocessing, os, signal, sys
@@ -244,6 +259,13 @@ def test_unreferenced_producer_is_flushed_at_exit(store: jjq.Store) -> None:
     ended = run(place(store), "del producer, store")
     assert (ended.returncode, ended.stderr) == (0, "")
     assert values(store) == own()
+
+
+@pytest.mark.always_on("broker", "shared")
+def test_store_closes_quietly_while_the_interpreter_is_finalised(store, backend, location):
+    ended = run(store.url if backend == "broker" else str(location), CLOSED_BY_FINALISER)
+    assert (ended.returncode, ended.stderr) == (0, "")
+    assert values(store) == own(count=1001)
 
 
 @pytest.mark.sampled(2)

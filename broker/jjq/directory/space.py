@@ -12,6 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from jjq.base.blocking import before_blocking
+from jjq.base.threads import join_thread
 from jjq.directory import layout, reserve
 from jjq.errors import StoreError
 from jjq.storage.space import PURPOSE, Reclaim, WritePurpose
@@ -55,8 +56,7 @@ class DiskSpace:
         with self._mutex:
             self._closing.set()
             thread = self._reclaim_thread
-        if thread is not None and thread is not threading.current_thread():
-            thread.join()
+        join_thread(thread)
 
     def disk_of(self, directory: Path) -> Disk:
         device = None

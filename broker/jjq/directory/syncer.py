@@ -6,6 +6,7 @@ import threading
 import time
 from collections.abc import Mapping
 
+from jjq.base.threads import join_thread
 from jjq.directory.log.multi_partition import lock_and_run
 from jjq.directory.log.partition import PartitionLog
 from jjq.errors import StoreClosed, TopicDeleted
@@ -78,4 +79,4 @@ class Syncer:
         with self._mutex:
             self._stopping = True
             self._wake.notify()
-        self._thread.join()
+        join_thread(self._thread)

@@ -372,7 +372,8 @@ class Database:
             self.closed = True
         for pool, finalizer in self._pools.values():
             if finalizer.detach():
-                pool.close()
+                with contextlib.suppress(PythonFinalizationError):  # the pool joins its threads; see `join_thread`
+                    pool.close()
 
     def after_fork(self) -> None:
         self._mutex = threading.Lock()

@@ -20,6 +20,7 @@ import pyarrow as pa
 from jjq.base.checks import counted, short_repr
 from jjq.base.clock import monotonic
 from jjq.base.environment import process_settings
+from jjq.base.threads import join_thread
 from jjq.config import HOT_BYTES
 from jjq.errors import InvalidArgument, JjqError
 from jjq.format.layout import FieldNumbers
@@ -468,8 +469,7 @@ class HotStore:
             self._queue.clear()
             thread = self._thread
             self._changed.notify_all()
-        if thread is not None and thread is not threading.current_thread():
-            thread.join()
+        join_thread(thread)
 
     def after_fork(self) -> None:
         """Resets the cache in a forked child, where the parent's thread may have left the mutex locked."""

@@ -12,6 +12,7 @@ from typing import Any
 
 from jjq.base.activity import MAINTENANCE
 from jjq.base.clock import host
+from jjq.base.threads import join_thread
 from jjq.catalog.meta_keys import Meta
 from jjq.engine.maintenance.failed_builds import FailedBuilds
 from jjq.engine.maintenance.run import Maintenance, maintain
@@ -177,8 +178,7 @@ class MaintenanceScheduler:
     def stop(self) -> None:
         self._stopped.set()
         for thread in self._threads:
-            if thread is not threading.current_thread():
-                thread.join()
+            join_thread(thread)
 
 
 def release_files_while_open(context: Context) -> None:

@@ -18,6 +18,7 @@ from collections.abc import Sequence
 
 from jjq.api.topic import Topic
 from jjq.base.forks import register_at_fork
+from jjq.base.threads import join_thread
 from jjq.engine.snapshots import caching
 from jjq.engine.snapshots.copies import filling
 from jjq.engine.snapshots.copies.building import CopyBuilder, could_be_completed
@@ -174,8 +175,7 @@ class CopyKeeper:
         with self._mutex:
             self.is_closed = True
             thread = self._thread
-        if thread is not None and thread is not threading.current_thread():
-            thread.join()
+        join_thread(thread)
         for copy in self.copies.all():
             self.copies.drop(copy)
         self.copies.drop_orphaned_files()

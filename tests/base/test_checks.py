@@ -5,44 +5,18 @@ from collections.abc import Callable, Iterator
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
-from weakref import WeakSet
 
 import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.base.checks import MAX_INT, check_timeout, counted, live_members, short_repr
+from jjq.base.checks import MAX_INT, check_timeout, counted, short_repr
 from tests.support.stores import assert_intact
-
-
-class Growing(WeakSet[Any]):
-    """A set that grows during its first iteration, as if another thread had added to it."""
-
-    added = False
-
-    def __iter__(self) -> Iterator[Any]:
-        for reference in self.data:  # from Python 3.14, WeakSet itself iterates over a copy
-            if not self.added:
-                self.added = True
-                self.add(MORE)
-            yield reference()
-
-
-class One:
-    """An object that supports weak references."""
-
-
-MORE = One()
 
 
 def test_count_of_one_uses_the_singular() -> None:
     assert [counted(number, "record") for number in (0, 1, 1234)] == ["0 records", "1 record", "1,234 records"]
     assert [counted(number, "batch is", "batches are") for number in (1, 2)] == ["1 batch is", "2 batches are"]
-
-
-def test_set_that_grows_during_iteration_is_listed_completely() -> None:
-    first, second = One(), One()
-    assert set(live_members(Growing([first, second]))) == {first, second, MORE}
 
 
 ODD = [1 << 63, -(1 << 63) - 1, 10**5000, -(10**5000), math.inf, math.nan, "1" * 5000, b"x", object(), "\ud800"]

@@ -67,11 +67,6 @@ store = jjq.open(sys.argv[1])
 def outlive():
     threading.main_thread().join()
     store.create_topic("t").push_many([b"many %d" % i for i in range(300)])
-    try:
-        threading.Thread(target=int).start()
-    except RuntimeError:
-        print("no thread can begin")
-        return
     producer = store.producer(linger_ms=60_000)
     for i in range(1000):
         producer.push("t", b"own %d" % i)
@@ -227,14 +222,12 @@ def test_unreachable_broker_is_waited_for_once(tmp_path: Path) -> None:
 
 @pytest.mark.embedded
 def test_thread_that_outlives_the_main_thread_can_push(store: jjq.Store) -> None:
-    """pyarrow's lazy imports could fail at that point. A producer also needs a thread, which some Python versions
-    refuse to start during shutdown.
-    """
+    """pyarrow's lazy imports could fail at that point."""
     ended = subprocess.run(
         [sys.executable, "-c", OUTLIVES, place(store)], capture_output=True, text=True, timeout=60, check=False
     )
     assert (ended.returncode, ended.stderr) == (0, "")
-    assert values(store) == own(b"many", 300) + ([] if ended.stdout else own())
+    assert values(store) == own(b"many", 300) + own()
 
 
 @pytest.mark.embedded

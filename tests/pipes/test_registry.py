@@ -176,20 +176,14 @@ def test_private_authority_that_fails_strict_checks_has_a_remedy(tmp_path, monke
         "x509 -req -in request -CA ca.pem -CAkey ca.key -set_serial 1 -extfile names -out cert.pem",
     ):
         subprocess.run(["openssl", *command.split()], check=True, capture_output=True, cwd=tmp_path)
-    tls, create = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.create_default_context
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(tmp_path / "cert.pem", tmp_path / "key.pem")
-
-    def create_strict():  # as from Python 3.13
-        context = create()
-        context.verify_flags |= ssl.VERIFY_X509_STRICT
-        return context
 
     def refusal():
         with pytest.raises(jjq.RegistryUnavailable) as raised:
             decode([b"\0\0\0\0\1\2"], **settings)
         return str(raised.value)
 
-    monkeypatch.setattr(ssl, "create_default_context", create_strict)
     with serving_tls(tls) as settings:
         monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.pem"))
         assert "JJQ_REGISTRY_STRICT_X509=false" in refusal()

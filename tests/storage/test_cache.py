@@ -440,7 +440,7 @@ def test_idle_thread_exits_and_restarts_on_demand(store: jjq.Store, monkeypatch:
 
 @pytest.mark.slow
 def test_records_are_read_when_no_thread_can_start(store: jjq.Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Python 3.12 refuses new threads once the main thread has ended."""
+    """Python refuses new threads while the interpreter is finalised."""
     tried = []
 
     def cannot(thread: threading.Thread) -> None:

@@ -7,7 +7,6 @@ import re
 from collections.abc import Iterable, Mapping
 from datetime import timedelta
 from typing import Any
-from weakref import WeakSet
 
 from jjq.base.urls import hide_passwords
 from jjq.errors import InvalidArgument
@@ -122,15 +121,6 @@ def check_number(value: object, name: str, low: float, high: float) -> float:
         upper_limit = "" if math.isinf(high) else f" to {high:g}"
         raise InvalidArgument(f"{name} must be a number from {low:g}{upper_limit}, not {short_repr(value)}")
     return value
-
-
-def live_members[T](members: WeakSet[T]) -> list[T]:
-    """Copy a WeakSet while other threads may be adding to it."""
-    while True:
-        try:
-            return list(members)
-        except RuntimeError:  # WeakSet iteration tolerates removals but not additions
-            continue
 
 
 def reject_tilde(path: str) -> str:

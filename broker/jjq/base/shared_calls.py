@@ -28,7 +28,6 @@ lazy import asyncio
 
 from jjq.base.awaiting import get_executor
 from jjq.base.backoff import no_deadline, retry_limit
-from jjq.base.checks import live_members
 from jjq.base.forks import register_at_fork
 from jjq.base.greenlets import in_greenlet_pool
 from jjq.base.interrupts import in_main_thread
@@ -492,7 +491,7 @@ def _after_fork_in_child() -> None:
 
 def _finish_at_exit() -> None:
     """Keeps the process alive for cancelled writes. Their sender may be a daemon, which a waiting thread has started."""
-    for shared_calls in live_members(_instances):
+    for shared_calls in _instances:
         shared_calls.finish_awaited_writes()
 
 

@@ -21,7 +21,6 @@ from typing import Any, Self
 from urllib.parse import quote_from_bytes
 
 from jjq.base.blocking import before_blocking
-from jjq.base.checks import live_members
 from jjq.base.clock import now_us
 from jjq.base.forks import register_at_fork
 from jjq.base.shortages import USE_TEMPORARY
@@ -539,7 +538,7 @@ def _before_fork() -> None:
     deadlock. See `SqliteDriver.before_fork` for file locks.
     """
     _fork_state.drivers = []
-    for driver in live_members(_drivers):
+    for driver in _drivers:
         _fork_state.drivers.append(driver)
         # A signal handler may fork while this thread is using the connection.
         in_use = driver._mutex._is_owned()  # type: ignore[attr-defined]
@@ -556,7 +555,7 @@ def _after_fork_in_parent() -> None:
 
 def _after_fork_in_child() -> None:
     _fork_state.drivers = []
-    for driver in live_members(_drivers):
+    for driver in _drivers:
         driver.after_fork()
 
 

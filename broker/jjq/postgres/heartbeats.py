@@ -14,7 +14,6 @@ import weakref
 from collections.abc import Collection, Iterator, Sequence
 from typing import Any, NamedTuple
 
-from jjq.base.checks import live_members
 from jjq.base.forks import register_at_exit
 from jjq.errors import JjqError
 from jjq.postgres.driver import PostgresDriver
@@ -180,7 +179,7 @@ _open_heartbeats: weakref.WeakSet[Heartbeats] = weakref.WeakSet()
 
 def _release_all() -> None:
     """Spares the next process the wait for expiry when a program exits without closing its store."""
-    for heartbeats in live_members(_open_heartbeats):
+    for heartbeats in _open_heartbeats:
         if heartbeats._rows or heartbeats._ended_holders:
             heartbeats.close()
 

@@ -17,7 +17,6 @@ from collections.abc import Callable, Collection, Iterable
 
 import psycopg
 
-from jjq.base.checks import live_members
 from jjq.base.clock import monotonic
 from jjq.errors import JjqError
 from jjq.postgres.connection import Connection
@@ -114,7 +113,7 @@ class Notifications:
 
     def _wake(self, subject: str | None = None, partitions: Collection[int] | None = None) -> None:
         self.on_change(subject, partitions)
-        for listener in live_members(self._listeners) if partitions is None and self._listeners else ():
+        for listener in self._listeners if partitions is None and self._listeners else ():
             if subject is None or subject in listener.subjects:
                 listener.wake()
 
@@ -157,7 +156,7 @@ class Notifications:
         return lock
 
     def _open_locks(self) -> list[QueuedWatchLock]:
-        return [lock for lock in live_members(self._locks) if not lock.is_closed]
+        return [lock for lock in self._locks if not lock.is_closed]
 
     def _lock_changed(self, lock: QueuedWatchLock) -> None:
         if self._alarm is not None:
@@ -179,8 +178,7 @@ class Notifications:
         """
         muted_subjects = self._muted_subjects = {lock.subject for lock in self._open_locks() if not lock.is_first}
         return not muted_subjects or any(
-            not listener.is_closed and muted_subjects.isdisjoint(listener.subjects)
-            for listener in live_members(self._listeners)
+            not listener.is_closed and muted_subjects.isdisjoint(listener.subjects) for listener in self._listeners
         )
 
     def _receive(self) -> None:

@@ -7,7 +7,6 @@ import weakref
 from collections.abc import Callable, Collection, Iterable
 from typing import Protocol, Self
 
-from jjq.base.checks import live_members
 from jjq.base.forks import register_at_fork
 from jjq.base.shared_calls import SharedCalls
 from jjq.model import TopicRow, visible_name
@@ -85,11 +84,11 @@ class Context:
             stack.callback(self.tail_caches.close)
             if self.scheduler is not None:
                 stack.callback(self.scheduler.stop)
-            for handle in live_members(self.handles):
+            for handle in self.handles:
                 stack.callback(handle.close)
 
     def wake_listeners(self) -> None:
-        for listener in live_members(self._listeners):
+        for listener in self._listeners:
             listener.wake()
 
     def __enter__(self) -> Self:
@@ -112,7 +111,7 @@ class Context:
         for reader in self._readers.values():
             reader.after_fork()
         self.hot.after_fork()
-        for handle in live_members(self.handles):
+        for handle in self.handles:
             handle._after_fork()
 
     def topic_row(self, topic_id: str) -> TopicRow:

@@ -55,7 +55,7 @@ def test_background_maintenance_can_be_disabled(store_path: Path) -> None:
 
 
 def test_store_opens_when_no_thread_can_start(store_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Python 3.12 refuses new threads once the main thread has ended."""
+    """Python refuses new threads while the interpreter is finalised."""
 
     def cannot(thread: threading.Thread) -> None:
         raise RuntimeError("can't create new thread at interpreter shutdown")

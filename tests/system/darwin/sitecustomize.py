@@ -38,8 +38,7 @@ def unsupported(*_):
 os.sched_getscheduler = unsupported  # for the modules that test the real platform name
 fcntl.fcntl, fcntl.F_FULLFSYNC = darwin_fcntl, 51
 del os.fdatasync, os.eventfd, os.sched_getaffinity
-if hasattr(os, "process_cpu_count"):
-    os.process_cpu_count = os.cpu_count  # the Linux version calls sched_getaffinity
+os.process_cpu_count = os.cpu_count  # the Linux version calls sched_getaffinity
 
 
 class DarwinLoader(SourceFileLoader):

@@ -25,8 +25,7 @@ for module, names in MISSING.items():
     for name in names.split():
         vars(module).pop(name, None)
 # The standard library has chosen implementations that need the removed names.
-if hasattr(os, "process_cpu_count"):
-    os.process_cpu_count = os.cpu_count
+os.process_cpu_count = os.cpu_count
 os.supports_dir_fd.clear()
 importlib.reload(shutil)
 sys.modules.update(dict.fromkeys(["fcntl", "resource", "termios", "tty", "pwd", "grp"]))

@@ -8,7 +8,7 @@ from typing import Any
 
 lazy import pyarrow as pa
 
-from jjq.base.checks import counted, live_members
+from jjq.base.checks import counted
 from jjq.base.forks import register_at_exit, register_at_fork
 
 log = logging.getLogger("jjq.producer")
@@ -20,7 +20,7 @@ _is_exit_interrupted = False
 
 def close_all(store: object = None) -> None:
     """Closes the producers of a store, or of the process, in parallel."""
-    open_producers = [producer for producer in live_members(producers) if store is None or producer._store is store]
+    open_producers = [producer for producer in producers if store is None or producer._store is store]
     for producer in open_producers:
         producer._end()
     for producer in open_producers:
@@ -29,7 +29,7 @@ def close_all(store: object = None) -> None:
 
 def flush_all() -> None:
     """Flushes every producer before the process exits."""
-    open_producers = live_members(producers)
+    open_producers = list(producers)
     for producer in open_producers:
         producer._end(close=False)
     for producer in open_producers:
@@ -45,7 +45,7 @@ def _write_at_exit(write: Callable[[], object]) -> None:
         write()
     except KeyboardInterrupt:
         _is_exit_interrupted = True
-        unwritten_count = sum(producer._pending_count for producer in live_members(producers))
+        unwritten_count = sum(producer._pending_count for producer in producers)
         log.warning(
             "interrupted during exit: %s not written",
             counted(unwritten_count, "pushed record was", "pushed records were"),
@@ -70,14 +70,14 @@ def flush_at_exit() -> None:
 
 def _before_fork() -> None:
     """Waits for pyarrow's lazy import of pandas in a producer thread, whose lock would stay held in the child."""
-    if any(producer._thread is not None for producer in live_members(producers)):
+    if any(producer._thread is not None for producer in producers):
         pa.array([0])
 
 
 def _after_fork_in_child() -> None:
     global _has_flush_handler
     _has_flush_handler = False  # multiprocessing discards the handler in its children
-    for producer in live_members(producers):
+    for producer in producers:
         producer._after_fork()
 
 

@@ -17,7 +17,6 @@ from jjq.api.consume.channel import Delivery
 from jjq.api.topic import Topic
 from jjq.base.awaiting import get_executor
 from jjq.base.blocking import WouldBlock
-from jjq.base.checks import live_members
 from jjq.base.clock import monotonic
 from jjq.base.interrupts import despite_interrupts, in_main_thread
 from jjq.catalog.channel_requests import ChannelRequest, FinishRequest
@@ -55,7 +54,7 @@ class ChannelOwner:
         self.collections = 0  # grows whenever a coroutine gets to collect records
         consumers = self.consumers = weakref.WeakSet[ChannelConsumer]()
         self.leaser = ChannelLeaser(context, topic, row, clock)
-        self.leaser.local_consumers = lambda: {consumer._consumer_id for consumer in live_members(consumers)}
+        self.leaser.local_consumers = lambda: {consumer._consumer_id for consumer in consumers}
         self.leaser.listener.add_callback(_weak_callback(self._on_notified), 0)
 
     # Receiving

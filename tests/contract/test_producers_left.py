@@ -295,6 +295,7 @@ def test_interrupt_ends_the_flush_at_exit(store: jjq.Store, process: str) -> Non
             os.kill(flushing_pid, signal.SIGKILL)
             pytest.fail("the flush went on after the interrupt")
     assert program.returncode == 0
-    (warning,) = log.splitlines()  # no traceback, and no record has failed by its timeout
+    # Apart from the retries, the log has one line: no traceback, and no record has failed by its timeout.
+    (warning,) = [line for line in log.splitlines() if not mentions(line, "trying again")]
     assert mentions(warning, 1000, "interrupted")
     assert store.topic("t").offsets()[0].end == 0

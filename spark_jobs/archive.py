@@ -31,6 +31,7 @@ from pyspark.sql import types as T
 from pyspark.sql.streaming.readwriter import DataStreamWriter
 
 import jjq
+from jjq.base import filesystem
 from pyspark_jjq import jobs
 
 REDACTION_CHECK_S = 30
@@ -247,7 +248,7 @@ def last_batch(spark: SparkSession, directory: str, suffix: str = ".compact") ->
 
 def file_names(spark: SparkSession, directory: str) -> list[str]:
     files, path = hadoop_path(spark, directory)
-    if not files.exists(path):
+    if not hadoop_exists(files, path):
         return []
     return [status.getPath().getName() for status in files.listStatus(path)]
 
@@ -258,10 +259,17 @@ def hadoop_path(spark: SparkSession, location: str) -> tuple[Any, Any]:
     return path.getFileSystem(spark._jsc.hadoopConfiguration()), path
 
 
+def hadoop_exists(files: Any, path: Any) -> bool:
+    """Return whether a path exists. Hadoop's local file system would call a path that it may not reach missing."""
+    if files.getUri().getScheme() == "file":
+        return filesystem.exists(path.toUri().getPath())
+    return bool(files.exists(path))
+
+
 def read_text(spark: SparkSession, location: str) -> str:
     """Return a small file's text, which is empty if the file is missing."""
     files, path = hadoop_path(spark, location)
-    if not files.exists(path):
+    if not hadoop_exists(files, path):
         return ""
     with contextlib.closing(files.open(path)) as stream:
         return bytes(stream.readAllBytes()).decode()

@@ -29,6 +29,7 @@ import pandas as pd
 import pyarrow as pa
 
 import jjq
+from jjq.base import filesystem
 from spark_jobs import nyc2013, reference
 from spark_jobs.picture import draw
 from spark_jobs.submit import ROOT, DelaysJob, Figures, JobError
@@ -148,7 +149,7 @@ def run_killed(
             job.kill_when(lambda: count_rows() >= kill_at_rows, JOB_SECONDS)
         store_batch_count = max(writer.last_batch for writer in store.writers()) + 1
         row_count = count_rows()
-        commits = list((workspace.checkpoint / "commits").glob("[0-9]*"))
+        commits = filesystem.entries(workspace.checkpoint / "commits", "[0-9]*")
         return row_count, store_batch_count, len(commits)
 
 

@@ -23,6 +23,7 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql.streaming.readwriter import DataStreamWriter
 
+from jjq.base import filesystem
 from pyspark_jjq import jobs
 
 
@@ -80,7 +81,7 @@ def check(options: argparse.Namespace) -> None:
     has_join_column = options.on is not None
     if has_dimension != has_join_column:
         raise jobs.Refused("--on must be used together with --dimension or --dimension-topic")
-    if options.dimension is not None and not options.dimension.exists():
+    if options.dimension is not None and not filesystem.exists(options.dimension):
         raise jobs.Refused(f"--dimension: {options.dimension} does not exist")
     source = jobs.find_topic(options.store, options.topic, with_schema=True)
     jobs.require_changes_flag(source, options.changes)

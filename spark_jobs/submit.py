@@ -154,7 +154,7 @@ def _processes_of_session(session: int) -> list[int]:
     workers exit by themselves when the JVM closes their input.
     """
     pids = []
-    for stat in Path("/proc").glob("[0-9]*/stat"):
+    for stat in Path("/proc").glob("[0-9]*/stat"):  # best effort
         try:
             state, _parent, _group, its_session, *_ = stat.read_text().rpartition(")")[2].split()
         except OSError:  # the process has ended
@@ -192,13 +192,13 @@ def spark_home() -> Path:
         raise JobError("pyspark is not installed: in a jjq checkout, run pip install '.[spark]' or ./run setup")
     installed_home = Path(spec.origin).parent
     home = Path(sys.prefix) / ".spark"
-    if sys.prefix == sys.base_prefix or not (installed_home / "python").exists():
+    if sys.prefix == sys.base_prefix or not (installed_home / "python").exists():  # best effort
         return installed_home
     try:
         home.mkdir(exist_ok=True)
         for path in installed_home.iterdir():
             link = home / path.name
-            if path.name in ("python", "work") or (link.exists() and link.samefile(path)):
+            if path.name in ("python", "work") or (link.exists() and link.samefile(path)):  # best effort
                 continue
             link.unlink(missing_ok=True)
             with contextlib.suppress(FileExistsError):  # another process created it

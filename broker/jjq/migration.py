@@ -17,6 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from jjq.base import filesystem
 from jjq.base.names import visible_name
 from jjq.base.urls import is_database_url
 from jjq.directory import layout
@@ -182,7 +183,7 @@ def _list_files(source: Context) -> Iterator[_FileToCopy]:
     for digest, length, is_pushed in source.catalog.driver.rows("objects_to_migrate"):
         path = Path(source.objects.location(digest))
         # Skip an object whose push was interrupted before it had a file.
-        if is_pushed or path.exists() or source.catalog.uploads.live_key(digest):
+        if is_pushed or filesystem.exists(path) or source.catalog.uploads.live_key(digest):
             yield _FileToCopy(digest, path, length, None, object_key(digest, uuid.uuid4().hex), digest)
 
 
@@ -194,7 +195,9 @@ def _copy_files(source: Context, target: StoreImport, report: MigrationReport, p
     report.skipped = len(keys_by_identity)
     missing_files: dict[Hashable, _FileToCopy] = {}
     for file in all_files:
-        is_best_source = file.identity not in missing_files or file.path.exists()  # a local file saves a download
+        is_best_source = file.identity not in missing_files or filesystem.exists(
+            file.path
+        )  # a local file saves a download
         if file.identity not in keys_by_identity and is_best_source:
             missing_files[file.identity] = file
     _upload_files(source, target, list(missing_files.values()), report, progress)
@@ -218,7 +221,9 @@ def _upload_files(
     meter = ProgressMeter(progress, total=sum(file.length for file in missing_files))
 
     archive_keys = {
-        file.subject: source.catalog.uploads.live_key(file.subject) for file in missing_files if not file.path.exists()
+        file.subject: source.catalog.uploads.live_key(file.subject)
+        for file in missing_files
+        if not filesystem.exists(file.path)
     }
     cold = source.cold.objects() if any(archive_keys.values()) else None
 
@@ -274,7 +279,7 @@ def _verify(file: _FileToCopy, path: Path) -> None:
 
 def _read_tokens(root: Path) -> str | None:
     path = root / layout.TOKENS
-    return files.read(path).decode() if path.exists() else None
+    return files.read(path).decode() if filesystem.exists(path) else None
 
 
 def _retire(root: Path, location: str, receipt: str) -> None:

@@ -111,7 +111,7 @@ def _path_advice(path: str) -> str | None:
     if starts_among_artifacts(path) and store_identity(path) is None:
         return f"the path {path!r} starts in the temporary folder of the session's artifacts; use an absolute path"
     directory, name = os.path.split(os.path.abspath(path))  # a catalog's path is already absolute
-    if not _ADDRESSES.fullmatch(name) or directory != os.getcwd() or os.path.exists(path):
+    if not _ADDRESSES.fullmatch(name) or directory != os.getcwd() or os.path.exists(path):  # best effort
         return None
     addresses = re.sub(r":909\d(?=,|$)", ":4750", name.replace(" ", ""))
     return (

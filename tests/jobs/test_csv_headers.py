@@ -13,6 +13,7 @@ import jjq
 from pyspark_jjq import jobs
 from pyspark_jjq.jobs import csv_headers
 from spark_jobs import ingest
+from tests.support.unreadable import denied
 
 COLUMNS = ["carrier", "delay"]
 
@@ -112,3 +113,11 @@ def test_ingest_refuses_in_one_line_before_spark_is_started(
     for more in (["--format", "json"], ["--format", "parquet"]):
         with pytest.raises(AssertionError, match="Spark was started"):
             ingest.main([*words, *more])
+
+
+def test_unreadable_checkpoint_is_not_taken_for_a_new_one(files, tmp_path):
+    (files / "a.csv").write_text("other,columns\n")
+    (tmp_path / "checkpoint").mkdir()
+    assert csv_headers.next_file(files, str(tmp_path / "checkpoint")) == files / "a.csv"
+    with denied(tmp_path / "checkpoint"):
+        assert csv_headers.next_file(files, str(tmp_path / "checkpoint")) is None

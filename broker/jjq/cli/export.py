@@ -14,6 +14,7 @@ lazy from pyarrow import csv, parquet
 
 import jjq
 from jjq.access.data_loss import ON_DATA_LOSS
+from jjq.base import filesystem
 from jjq.cli import arguments, output
 from jjq.cli.delta_export import export_delta
 from jjq.cli.exits import interrupt_on_sigterm
@@ -213,7 +214,7 @@ class FileExport:
             raise UsageError(
                 f"cannot export to {file}; use .parquet, .jsonl or .csv with optional .gz or .zst, or --format"
             )
-        if file is not None and file.is_file() and not overwrite:
+        if file is not None and filesystem.is_file(file) and not overwrite:
             raise UsageError(f"{file} already exists; add --overwrite to replace it")
         self._file = file
         self._format = file_format
@@ -225,7 +226,7 @@ class FileExport:
             return False
         if self._file is None:
             return sys.stdout.seekable() and not sys.stdout.isatty()
-        return self._file.is_file() or not self._file.exists()
+        return filesystem.is_file(self._file) or not filesystem.exists(self._file)
 
     def write(
         self,
@@ -290,13 +291,13 @@ def _open_destination(path: Path | None) -> Iterator[IO[bytes]]:
     """Open the output. A regular file appears only when it is complete."""
     if path is None:
         yield sys.stdout.buffer
-    elif path.exists() and not path.is_file():
+    elif filesystem.exists(path) and not filesystem.is_file(path):
         with path.open("wb") as device:
             yield device
     else:
         codec = _CODECS.get(path.suffix.lower())
         path = path.resolve()
-        if not path.parent.is_dir():
+        if not filesystem.is_dir(path.parent):
             raise UsageError(f"cannot write {path}: directory {path.parent} does not exist")
         with tempfile.TemporaryDirectory(dir=path.parent, prefix=".jjq-export-") as directory:
             partial_path = Path(directory, "partial")
@@ -304,7 +305,7 @@ def _open_destination(path: Path | None) -> Iterator[IO[bytes]]:
                 yield stream
             with partial_path.open("r+b") as written_file:
                 os.fsync(written_file.fileno())
-            if path.exists():
+            if filesystem.exists(path):
                 partial_path.chmod(path.stat().st_mode)
             partial_path.replace(path)
 

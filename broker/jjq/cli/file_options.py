@@ -134,7 +134,7 @@ def open_sources(
 
 
 def _could_be_a_value(path: Path | str) -> bool:
-    return isinstance(path, Path) and not path.suffix and not os.path.isdir(path)
+    return isinstance(path, Path) and not path.suffix and not os.path.isdir(path)  # best effort
 
 
 def _delta_table_at(url: str) -> TableFolder:

@@ -10,6 +10,7 @@ from typing import NoReturn
 
 import click
 
+from jjq.base import filesystem
 from jjq.base.extras import install_advice
 from jjq.cli.invocation import Invocation
 from jjq.cli.parsing import Choice, Command, option
@@ -101,7 +102,7 @@ def spark_jar(cli: Invocation, file: str) -> None:
 def _find_jobs_root() -> Path:
     """Return the directory that holds spark_jobs/ and conf/, in an installed wheel or a checkout."""
     package = Path(__file__).resolve().parents[1]
-    return package / "_jobs" if (package / "_jobs").is_dir() else package.parents[1]
+    return package / "_jobs" if filesystem.is_dir(package / "_jobs") else package.parents[1]
 
 
 def _script_path(name: str) -> Path:

@@ -227,8 +227,8 @@ def _find_topic(store: jjq.Store, name: str, files: Sequence[Path | str], *, cre
         return store.topic(name)
     except (jjq.InvalidName, jjq.TopicNotFound) as error:
         # The topic and a file were probably swapped if the topic's name is a file, and the files are missing.
-        are_swapped = os.path.isfile(name) and not (
-            files and all(str(file) == "-" or os.path.exists(file) for file in files)
+        are_swapped = os.path.isfile(name) and not (  # best effort: only for a hint
+            files and all(str(file) == "-" or os.path.exists(file) for file in files)  # best effort: only for a hint
         )
         if create and not are_swapped and isinstance(error, jjq.TopicNotFound):
             return None

@@ -65,6 +65,6 @@ def location_hint(*words: str) -> str:
     for word in words:
         if url := _BROKER_URL.match(word):
             return f"; to select a broker, use --broker {url[1]}//{url[2]}"
-        if word and os.path.isfile(os.path.join(word, "jjq.json")):  # Path.is_file raises for overlong names
+        if word and os.path.isfile(os.path.join(word, "jjq.json")):  # best effort: the word may be no path
             return f"; to select a store, use --store {word}"
     return ""

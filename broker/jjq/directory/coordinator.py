@@ -20,6 +20,7 @@ import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 
+from jjq.base import filesystem
 from jjq.base.forks import register_at_fork
 from jjq.base.patterns import compile_glob
 from jjq.storage.coordinator import Duty, Subscription
@@ -134,13 +135,6 @@ def _remove(*paths: Path) -> None:
     for path in paths:
         with contextlib.suppress(OSError):
             files.unlink(path)
-
-
-def _list_directory(directory: Path) -> list[Path]:
-    try:
-        return sorted(directory.iterdir())
-    except FileNotFoundError, NotADirectoryError:
-        return []
 
 
 def _read_integers(path: Path) -> list[int]:
@@ -289,7 +283,7 @@ class LocalCoordinator:
         joins_left = self._joins_until_sweep[channel_id] = self._joins_until_sweep.get(channel_id, 0) - 1
         if joins_left > 0:
             return
-        paths = _list_directory(self._channel_dir(channel_id))
+        paths = filesystem.entries(self._channel_dir(channel_id))
         self._joins_until_sweep[channel_id] = len(paths) // 2
         for path in paths:
             with contextlib.suppress(OSError):
@@ -312,7 +306,7 @@ class LocalCoordinator:
         self.notify_channel(channel_id)
         self._joins_until_sweep.pop(channel_id, None)
         with contextlib.suppress(OSError):
-            _remove(*_list_directory(self._channel_dir(channel_id)))
+            _remove(*filesystem.entries(self._channel_dir(channel_id)))
             files.remove_dir(self._channel_dir(channel_id))
 
     def registration(self) -> FileRegistration:
@@ -321,7 +315,9 @@ class LocalCoordinator:
     def subscriptions(self) -> list[Subscription]:
         """Returns the live subscriptions of all processes, and removes the files of dead ones."""
         subscriptions = []
-        for path in [path for path in _list_directory(self._root / "pubsub") if path.suffix == ".json"]:
+        with files.translate_errors("list", self._root / "pubsub"):
+            paths = filesystem.entries(self._root / "pubsub", "*.json")
+        for path in paths:
             # Skip a subscription whose files are being changed or removed.
             with contextlib.suppress(OSError, ValueError, RecursionError):
                 if is_locked(path.with_suffix(".lock")):
@@ -340,12 +336,14 @@ class LocalCoordinator:
 
     def holders(self, topic_id: str) -> list[dict[int, int]]:
         holder_positions = []
-        for path in _list_directory(self._root / f"topics/{topic_id}/holders"):
-            with contextlib.suppress(OSError):  # the holder has just left
-                if is_locked(path):
-                    holder_positions.append(dict(enumerate(_read_integers(path))))
-                else:
-                    files.unlink(path)
+        directory = self._root / f"topics/{topic_id}/holders"
+        with files.translate_errors("read", directory):
+            for path in filesystem.entries(directory):
+                with contextlib.suppress(FileNotFoundError):  # the holder has just left
+                    if is_locked(path):
+                        holder_positions.append(dict(enumerate(_read_integers(path))))
+                    else:
+                        _remove(path)
         return holder_positions
 
     def add_dropped(self, topic_id: str, rows: int) -> None:

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from jjq.base import filesystem
 from jjq.base.clock import now_us
 from jjq.catalog.base import Catalog
 from jjq.catalog.uploads import Alias
@@ -89,7 +90,7 @@ class DirectoryCopier:
     def record_committed(self, copies: Sequence[ReusedFile]) -> None:
         """Writes a local sidecar for each committed copy that exists only in the bucket, as eviction would."""
         for file in copies:
-            is_evicted = file.key is not None and not self._path(file).exists()
+            is_evicted = file.key is not None and not filesystem.exists(self._path(file))
             if is_evicted and (segment_row := self._catalog.segment(file.uuid)) is not None:
                 topic_id, partition, segment = segment_row
                 path = self._path(file).with_suffix(layout.JSON)
@@ -114,7 +115,7 @@ class DirectoryCopier:
                     bytes_by_topic[topic_id] += upload.length
                 seen_keys.add(upload.file_key)
             with contextlib.suppress(OSError):  # the topic was deleted
-                for path in (self._root / layout.TOPICS / topic_id).glob(f"[0-9]*/*{layout.SEALED}"):
+                for path in filesystem.entries(self._root / layout.TOPICS / topic_id, f"[0-9]*/*{layout.SEALED}"):
                     with contextlib.suppress(OSError):
                         status = path.stat()
                         is_shared = (status.st_dev, status.st_ino) in seen_inodes

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from jjq.access.read_point import last_redacted
+from jjq.base import filesystem
 from jjq.base.clock import now_us
 from jjq.catalog import ended_statements
 from jjq.catalog.base import Catalog
@@ -123,7 +124,7 @@ class DirectoryHousekeeping:
         return any(
             sidecars.is_staged(layout.read_json(path)) and not self._is_garbage(path)
             for partition in range(topic.partitions)
-            for path in (self._root / layout.partition_key(topic.id, partition)).glob(f"*{layout.JSON}")
+            for path in filesystem.entries(self._root / layout.partition_key(topic.id, partition), f"*{layout.JSON}")
         )
 
     # Files that repair relies on
@@ -176,7 +177,7 @@ class DirectoryHousekeeping:
     def was_staged(self, key: str) -> bool:
         """Returns whether a sealed file came from a staged write rather than from a rewrite such as compaction."""
         path = self._root / key
-        if path.suffix != layout.SEALED or not os.path.exists(path):
+        if path.suffix != layout.SEALED or not filesystem.exists(path):
             return False
         body = layout.read_json(path.with_suffix(layout.JSON))
         sidecar = sidecars.read_sidecar(body)
@@ -210,19 +211,19 @@ class DirectoryHousekeeping:
 
     def _remove_topic(self, directory: Path) -> bool:
         """Removes a topic directory, with the topic file last. Returns False if unknown files remain."""
-        if not directory.exists():
+        if not filesystem.exists(directory):
             return True
         unknown_paths: list[Path] = []
         for partition in layout.partition_directories(directory):
             self._remove(*layout.segment_files(partition), *(partition / name for name in layout.PARTITION_FILES))
-            unknown_paths += layout.entries(partition)
+            unknown_paths += filesystem.entries(partition)
             with contextlib.suppress(OSError):
                 files.remove_dir(partition)
-        self._remove(*(path for path in sorted(directory.rglob("*")) if layout.is_presence_file(self._key(path))))
+        self._remove(*(path for path in filesystem.descendants(directory) if layout.is_presence_file(self._key(path))))
         with contextlib.suppress(OSError):
             files.remove_dir(directory / layout.HOLDERS)
         unknown_paths += [
-            path for path in layout.entries(directory) if path.name not in TOPIC_FILES and not path.name.isdecimal()
+            path for path in filesystem.entries(directory) if path.name not in TOPIC_FILES and not path.name.isdecimal()
         ]
         self._report.kept += map(self._key, unknown_paths)
         if not unknown_paths:
@@ -298,7 +299,7 @@ class DirectoryHousekeeping:
         row, segments = self._catalog.segments(topic.id, partition)
         names = [layout.data_name(segment) for segment in segments if segment.length and segment.key is None]
         names += [row.active + layout.STREAM] if row.active else []
-        return not all((directory / name).exists() for name in names)
+        return not all(filesystem.exists(directory / name) for name in names)
 
     def _is_abandoned(self, topic: TopicRow, path: Path, marker: dict[str, Any]) -> bool:
         """Whether a staged file has expired, its statement has ended, or its writer has already committed that batch."""
@@ -329,10 +330,14 @@ class DirectoryHousekeeping:
             return
         known_ids = dict(self._catalog.driver.rows("topic_names_by_id")).keys()
         for directory in (self._root / layout.TOPICS / name for name in sorted(filter(is_id, names - known_ids))):
-            if directory.is_dir() and not knows_topic(self._catalog, directory.name) and is_unused_topic(directory):
-                paths = [directory, *directory.rglob("*")]
+            if (
+                filesystem.is_dir(directory)
+                and not knows_topic(self._catalog, directory.name)
+                and is_unused_topic(directory)
+            ):
+                paths = [directory, *filesystem.descendants(directory)]
                 if now_us() - max(map(layout.modified_us, paths)) >= GRACE_US:
-                    has_files = not all(map(Path.is_dir, paths))
+                    has_files = not all(map(filesystem.is_dir, paths))
                     self._report.leftovers += self._remove_topic(directory) and has_files
 
     def _key(self, path: Path) -> str:

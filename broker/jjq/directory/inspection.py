@@ -3,7 +3,9 @@
 from collections.abc import Sequence
 from pathlib import Path
 
+from jjq.base import filesystem
 from jjq.base.checks import counted
+from jjq.base.error_causes import raise_unless_damage
 from jjq.catalog.base import Catalog
 from jjq.catalog.rows import PartitionRow
 from jjq.directory import layout, topic_file
@@ -30,12 +32,13 @@ class DirectoryInspection:
     def check_catalog(self) -> bool:
         """Returns False if the catalog was removed or replaced after the store was opened."""
         path = self.catalog_location
-        if layout.catalog_is_lost(self._root) and (self._root / layout.IDENTITY).exists():
+        if layout.catalog_is_lost(self._root) and filesystem.exists(self._root / layout.IDENTITY):
             self._add_problem(Problem("catalog", f"{path} is missing", RUN_REPAIR, path=path))
             return False
         try:
             self._catalog.check_not_replaced()
         except StoreError as error:
+            raise_unless_damage(error)
             if "errno" not in error.details:
                 raise
             # Repair is not advised, because the directory may now hold a different store.
@@ -49,9 +52,7 @@ class DirectoryInspection:
         path = str(topic_file.path_of(self._root, topic.id))
         if topic_file.read(self._root, topic.id) is None:
             advice = "Run `jjq maintain` to rewrite it"
-            self._add_problem(
-                Problem("topic_file", f"{path} is missing or cannot be read", advice, topic.name, path=path)
-            )
+            self._add_problem(Problem("topic_file", f"{path} is missing or damaged", advice, topic.name, path=path))
         elif topic_file.differs(self._root, self._catalog, topic) and not newer_definition(
             self._root, self._catalog, topic.id
         ):
@@ -59,7 +60,7 @@ class DirectoryInspection:
         for row in rows:
             directory = self._root / layout.partition_key(topic.id, row.partition)
             # A partition's directory is created before its catalog row and removed after it, so it must exist.
-            if not directory.is_dir():
+            if not filesystem.is_dir(directory):
                 self._catalog.partition(topic.id, row.partition)  # raises if the topic was just deleted
                 message = f"the directory {directory} of topic {topic.name!r} is missing"
                 self._add_problem(

@@ -7,6 +7,7 @@ import contextlib
 from collections.abc import Iterator
 from pathlib import Path
 
+from jjq.base import filesystem
 from jjq.catalog.base import Catalog
 from jjq.directory import layout, sidecars, topic_file
 from jjq.directory.log.check import has_no_records
@@ -38,7 +39,7 @@ def knows_topic(catalog: Catalog, topic_id: str) -> bool:
 
 def is_unused_topic(directory: Path) -> bool:
     """Whether a topic's directory has only the files that precede its catalog row."""
-    return all(path.name in TOPIC_FILES or path.is_dir() for path in directory.rglob("*"))
+    return all(path.name in TOPIC_FILES or filesystem.is_dir(path) for path in filesystem.descendants(directory))
 
 
 def uncatalogued_topics(root: Path, catalog: Catalog) -> Iterator[tuple[Path, str]]:
@@ -55,7 +56,7 @@ def uncatalogued_topics(root: Path, catalog: Catalog) -> Iterator[tuple[Path, st
 
 def unknown_files(root: Path, catalog: Catalog) -> list[str]:
     """Returns the store-relative paths of the files, outside quarantine, that do not belong to the store."""
-    return [key for key in layout.walk(root) if not _is_known(root, catalog, key) and (root / key).exists()]
+    return [key for key in layout.walk(root) if not _is_known(root, catalog, key) and filesystem.exists(root / key)]
 
 
 def _is_known(root: Path, catalog: Catalog, key: str) -> bool:

@@ -8,7 +8,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from jjq.base.shortages import raise_if_shortage
+from jjq.base import filesystem
+from jjq.base.error_causes import raise_unless_damage
 from jjq.catalog.garbage import INDEX as INDEX
 from jjq.catalog.garbage import JSON as JSON
 from jjq.catalog.garbage import SEALED as SEALED
@@ -101,28 +102,23 @@ def data_name(segment: Segment) -> str:
     return f"{segment.uuid}.{segment.kind}"
 
 
-def entries(directory: Path) -> list[Path]:
-    """Lists a directory in name order. A missing directory is empty."""
-    return sorted(directory.iterdir()) if directory.is_dir() else []
-
-
 def topic_directories(root: Path) -> list[Path]:
     """Returns all topic directories, including those missing from the catalog."""
-    return [path for path in entries(root / TOPICS) if is_id(path.name) and path.is_dir()]
+    return [path for path in filesystem.entries(root / TOPICS) if is_id(path.name) and filesystem.is_dir(path)]
 
 
 def partition_directories(topic: Path) -> list[Path]:
-    return [path for path in entries(topic) if path.name.isdecimal() and path.is_dir()]
+    return [path for path in filesystem.entries(topic) if path.name.isdecimal() and filesystem.is_dir(path)]
 
 
 def segment_files(partition: Path) -> list[Path]:
     """Returns the files of all segments in a partition directory, including temporary ones."""
-    return [path for path in entries(partition) if is_segment_file(path.name)]
+    return [path for path in filesystem.entries(partition) if is_segment_file(path.name)]
 
 
 def data_files(topic: Path) -> Iterator[Path]:
     """Yields the stream files and sealed files below a topic directory."""
-    return (path for path in topic.glob("*/*") if path.suffix in (STREAM, SEALED))
+    return (path for path in filesystem.entries(topic, "*/*") if path.suffix in (STREAM, SEALED))
 
 
 def modified_us(path: Path) -> int:
@@ -131,7 +127,9 @@ def modified_us(path: Path) -> int:
 
 def is_unfinished_backup(root: Path) -> bool:
     """Whether the first `jjq backup` to this directory has begun, but has not reached its commit."""
-    return (root / BACKUP_MARKER).exists() and not any((root / name).exists() for name in (IDENTITY, CATALOG))
+    return filesystem.exists(root / BACKUP_MARKER) and not any(
+        filesystem.exists(root / name) for name in (IDENTITY, CATALOG)
+    )
 
 
 def catalog_is_lost(root: Path) -> bool:
@@ -139,15 +137,13 @@ def catalog_is_lost(root: Path) -> bool:
     if _has_catalog(root):
         return False
     # A new store has an empty topics directory before it has a catalog.
-    is_used = bool(topic_directories(root)) or not (root / TOPICS).is_dir()
+    is_used = bool(topic_directories(root)) or not filesystem.is_dir(root / TOPICS)
     return is_used and not _has_catalog(root)  # another process may have just created the catalog and a topic
 
 
 def _has_catalog(root: Path) -> bool:
-    try:
-        return (root / CATALOG).stat().st_size > 0
-    except FileNotFoundError, NotADirectoryError:
-        return False
+    status = filesystem.status(root / CATALOG)
+    return status is not None and status.st_size > 0
 
 
 def walk(directory: Path, prefix: str = "") -> Iterator[str]:
@@ -155,9 +151,9 @@ def walk(directory: Path, prefix: str = "") -> Iterator[str]:
 
     The store's own directories may be symbolic links, for example to a larger disk. Other links are not followed.
     """
-    for path in entries(directory):
+    for path in filesystem.entries(directory):
         key = prefix + path.name
-        if not path.is_dir() or (path.is_symlink() and not may_be_linked(key)):
+        if (filesystem.is_symlink(path) and not may_be_linked(key)) or not filesystem.is_dir(path):
             yield key
         elif key not in (QUARANTINE, LOST_AND_FOUND):
             yield from walk(path, f"{key}/")
@@ -165,11 +161,11 @@ def walk(directory: Path, prefix: str = "") -> Iterator[str]:
 
 def misplaced_entries(directory: Path, prefix: str = "") -> Iterator[Path]:
     """Yields store entries of the wrong type, such as a pipe or a directory where a regular file belongs."""
-    for path in entries(directory):
+    for path in filesystem.entries(directory):
         key = prefix + path.name
         if re.fullmatch(_DIRECTORY, key):
-            yield from misplaced_entries(path, f"{key}/") if path.is_dir() else [path]
-        elif not path.is_file() and (
+            yield from misplaced_entries(path, f"{key}/") if filesystem.is_dir(path) else [path]
+        elif not filesystem.is_file(path) and (
             key in _ROOT_FILES
             or any(re.fullmatch(pattern, key) for pattern in (SEGMENT_PATH, TOPIC_METADATA_PATH, _OBJECT))
         ):
@@ -177,11 +173,11 @@ def misplaced_entries(directory: Path, prefix: str = "") -> Iterator[Path]:
 
 
 def read_json(path: Path) -> dict[str, Any] | None:
-    """Reads a metadata file. Returns None if it is missing or damaged."""
+    """Reads a metadata file. Returns None if it is missing or damaged. Raises StoreError if it cannot be read."""
     try:
         return from_json(files.read(path))
     except OSError as error:
-        raise_if_shortage(files.to_store_error(error, "read", path))
+        raise_unless_damage(files.to_store_error(error, "read", path))
         return None
 
 
@@ -189,7 +185,8 @@ def is_blank(path: Path) -> bool:
     """Whether a small file is empty or all zeros, as a power cut leaves one that was not synced."""
     try:
         return not any(files.read(path))
-    except OSError:
+    except OSError as error:
+        raise_unless_damage(files.to_store_error(error, "read", path))
         return False
 
 

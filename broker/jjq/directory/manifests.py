@@ -10,6 +10,7 @@ import functools
 import hashlib
 from pathlib import Path
 
+from jjq.base import filesystem
 from jjq.base.clock import now_us
 from jjq.base.names import is_earlier
 from jjq.catalog.base import Catalog
@@ -34,8 +35,8 @@ def _topic_folder(root: Path, topic_id: str) -> Path:
 def return_manifests(root: Path, topic_id: str) -> None:
     """Gives a deleted topic's manifests back to the sweep, since their writers may still remember them."""
     folder = _topic_folder(root, topic_id)
-    if folder.is_dir():
-        for path in layout.entries(folder):
+    if filesystem.is_dir(folder):
+        for path in filesystem.entries(folder):
             files.replace(path, root / layout.MANIFESTS / path.name)
         files.sync_dir(root / layout.MANIFESTS)
         files.remove_dir(folder)
@@ -64,7 +65,7 @@ class ManifestSweep:
             self._catalog.set_meta(_REMAINING_COUNT, str(self._count_manifests()), durable=False)
 
     def _count_manifests(self) -> int:
-        return len(layout.entries(self._root / layout.MANIFESTS))
+        return len(filesystem.entries(self._root / layout.MANIFESTS))
 
     def run(self) -> None:
         """Removes the commit manifests that repair no longer needs.
@@ -93,14 +94,14 @@ class ManifestSweep:
             if self._is_spent(manifest) and (manifest.segments or now_us() - layout.modified_us(path) >= GRACE_US):
                 self._remove(path)
         self._move_to_folders(topic_folder_by_path)
-        for path in layout.entries(self._root / layout.MANIFESTS):
+        for path in filesystem.entries(self._root / layout.MANIFESTS):
             # A blank manifest never led to a commit, because a commit begins only once its manifest is durable.
             with contextlib.suppress(FileNotFoundError):
                 if is_id(path.stem) and now_us() - layout.modified_us(path) >= GRACE_US and layout.is_blank(path):
                     self._remove(path)
         if was_reset := reset != self._catalog.meta(_SWEPT_RESET):
             live_folders = {self._writer_folder(writer.id) for writer in self._catalog.writers()}
-            folders |= set(layout.entries(self._root / layout.WRITER_MANIFESTS)) - live_folders
+            folders |= set(filesystem.entries(self._root / layout.WRITER_MANIFESTS)) - live_folders
         for folder in sorted(folders):
             self._sweep_folder(folder)
         if was_reset and reset is not None:
@@ -122,7 +123,7 @@ class ManifestSweep:
         for path, manifest in sidecars.manifests_in(folder):
             if is_id(path.stem) and not self._is_remembered(manifest) and not self._has_files(manifest):
                 self._remove(path)
-        if folder.is_dir() and not layout.entries(folder):
+        if filesystem.is_dir(folder) and not filesystem.entries(folder):
             with contextlib.suppress(OSError):
                 files.remove_dir(folder)
 
@@ -176,6 +177,6 @@ class ManifestSweep:
         The catalog has then been replaced, and only the manifest can tell repair where the records belong.
         """
         key = f"{layout.partition_key(file.topic_id, file.partition)}/{layout.data_name(file.segment)}"
-        if not (path := self._root / key).exists() or path.with_suffix(layout.JSON).exists():
+        if not filesystem.exists(path := self._root / key) or filesystem.exists(path.with_suffix(layout.JSON)):
             return False
         return not self._catalog.is_garbage(key) and not self._catalog.is_garbage(layout.topic_key(file.topic_id))

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import IO, Any
 
+from jjq.base import filesystem
 from jjq.catalog.base import Catalog
 from jjq.directory import layout
 from jjq.directory.space import DiskSpace
@@ -31,13 +32,17 @@ class ObjectFiles:
         return self.location(digest).with_suffix(layout.JSON)
 
     def sidecars(self) -> list[dict[str, Any]]:
-        return [body for path in self._directory.glob(f"*/*{layout.JSON}") if (body := layout.read_json(path))]
+        return [
+            body
+            for path in filesystem.entries(self._directory, f"*/*{layout.JSON}")
+            if (body := layout.read_json(path))
+        ]
 
     def unlisted_paths(self, catalog: Catalog) -> list[Path]:
         """The objects that the catalog lacks. It is then outdated, because a row is added first and removed last."""
         keys = filter(layout.OBJECT_PATH.fullmatch, layout.walk(self._directory, f"{layout.OBJECTS}/"))
         paths = (self._directory.parent / key for key in keys)
-        return [path for path in paths if not catalog.objects.has(path.name) and path.is_file()]
+        return [path for path in paths if not catalog.objects.has(path.name) and filesystem.is_file(path)]
 
     @contextlib.contextmanager
     def upload(self) -> Iterator[ObjectUpload]:
@@ -84,10 +89,11 @@ class ObjectFiles:
                 files.sync_dir(self.location(digest).parent)
 
     def has_unfinished(self) -> bool:
-        return any(self._directory.glob("*.new"))
+        with files.translate_errors("list", self._directory):
+            return bool(filesystem.entries(self._directory, "*.new"))
 
     def remove_unfinished(self) -> None:
         """Removes interrupted uploads. The caller holds the objects lock exclusively."""
-        for path in sorted(self._directory.glob("*.new")):
-            with files.translate_errors("remove", path):
+        with files.translate_errors("remove the uploads in", self._directory):
+            for path in filesystem.entries(self._directory, "*.new"):
                 files.unlink(path)

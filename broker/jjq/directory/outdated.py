@@ -9,6 +9,8 @@ import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from jjq.base import filesystem
+from jjq.base.error_causes import raise_unless_damage
 from jjq.catalog.base import Catalog
 from jjq.catalog.rows import PartitionRow
 from jjq.config import MAX_PARTITIONS
@@ -150,7 +152,7 @@ def is_newer(root: Path, catalog: Catalog, path: Path, end_offsets: Callable[[],
     if path.suffix == layout.STREAM:
         index = read_index(path.with_suffix(layout.INDEX))
         end = index.end if any(entry.kind == BATCH for entry in index.entries) else 0
-    elif path.suffix == layout.SEALED and not path.with_suffix(layout.JSON).exists():
+    elif path.suffix == layout.SEALED and not filesystem.exists(path.with_suffix(layout.JSON)):
         # A sealed file without a JSON marker has been committed, so a manifest has its end offset.
         end = end_offsets().get(path.stem, 0)
     elif path.suffix == layout.JSON:
@@ -167,7 +169,7 @@ def is_newer(root: Path, catalog: Catalog, path: Path, end_offsets: Callable[[],
     if end <= row.end_offset or replaces == [row.active] or end <= read_end_offset(root, catalog, row):
         return False
     key = str(path.relative_to(root))
-    return not in_use(catalog, key) and not catalog.is_garbage(key) and path.exists()
+    return not in_use(catalog, key) and not catalog.is_garbage(key) and filesystem.exists(path)
 
 
 def read_end_offset(root: Path, catalog: Catalog, row: PartitionRow, *, recover: bool = True) -> int:
@@ -175,10 +177,12 @@ def read_end_offset(root: Path, catalog: Catalog, row: PartitionRow, *, recover:
 
     `recover` includes records that a reboot left unindexed.
     """
-    with contextlib.suppress(DamagedSegment, OSError):
+    try:
         if row.active is not None:
             index = root / layout.partition_key(row.topic_id, row.partition) / f"{row.active}{layout.INDEX}"
             return ((recover and recovered_entries(root, catalog, row)) or [last_entry(index)])[-1].end
+    except (DamagedSegment, OSError) as error:
+        raise_unless_damage(error)
     return row.end_offset
 
 

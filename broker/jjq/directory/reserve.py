@@ -60,7 +60,7 @@ def measure(path: Path) -> Room:
 def _count_bytes(root: Path, limit: int) -> int:
     """Return the space that a store's files take. The count stops once it reaches `limit`."""
     total_bytes = 0
-    for directory, _, names in os.walk(root):
+    for directory, _, names in os.walk(root):  # best effort: only an estimate
         for name in names:
             with contextlib.suppress(OSError):
                 total_bytes += os.stat(os.path.join(directory, name)).st_blocks * 512

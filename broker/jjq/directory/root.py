@@ -12,8 +12,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from jjq.base import filesystem
 from jjq.base.checks import reject_tilde, short_repr
 from jjq.base.clock import now_us
+from jjq.base.error_causes import raise_unless_damage
 from jjq.base.urls import is_connection_string
 from jjq.catalog.base import Catalog
 from jjq.catalog.statements import migrations
@@ -58,7 +60,7 @@ def directory_of(location: object) -> Path:
             "there is no store in memory; for a temporary store, open a tempfile.TemporaryDirectory(); for a directory "
             f"called ':memory:', open {os.path.abspath(text)!r}"
         )
-    if is_connection_string(text) and not os.path.isdir(text):
+    if is_connection_string(text) and not os.path.isdir(text):  # best effort: the text may be no path
         raise InvalidArgument(
             "the store looks like a database connection string; write it as postgresql://user@host/database, "
             "without quotes or spaces, or begin a directory's name with ./"
@@ -81,7 +83,7 @@ def prepare(path: Path, create: bool, read_only: bool | None) -> bool:
 
     If `read_only` is None, the directory's permissions decide. See `Store` for the errors.
     """
-    if (path / layout.IDENTITY).exists():
+    if filesystem.exists(path / layout.IDENTITY):
         read_only = not _can_write(path) if read_only is None else read_only
         if not read_only:
             _refuse_network(path)
@@ -89,7 +91,7 @@ def prepare(path: Path, create: bool, read_only: bool | None) -> bool:
     if create and not read_only:
         _create(path)
         return False
-    if path.exists() and not path.is_dir():
+    if filesystem.exists(path) and not filesystem.is_dir(path):
         raise StoreNotFound(f"{path} is a file; a store must be a directory")
     if not read_only:
         _refuse_network(path)
@@ -99,14 +101,14 @@ def prepare(path: Path, create: bool, read_only: bool | None) -> bool:
 def _create(path: Path) -> None:
     if layout.is_unfinished_backup(path):
         raise StoreFormat(f"{path} {_UNFINISHED_BACKUP}")
-    foreign_file = _find_foreign_file(path) if path.exists() else None
-    if foreign_file is not None and not (path / layout.IDENTITY).exists():
+    foreign_file = _find_foreign_file(path) if filesystem.exists(path) else None
+    if foreign_file is not None and not filesystem.exists(path / layout.IDENTITY):
         raise StoreFormat(f"{path} is not a store and already contains {foreign_file}; use a new or empty directory")
     for ancestor in path.resolve().parents:
-        if (ancestor / layout.IDENTITY).exists():
+        if filesystem.exists(ancestor / layout.IDENTITY):
             raise StoreFormat(f"{path} is inside the store {ancestor}, which could delete it; use a path outside it")
     _refuse_network(path)
-    new_directories = [path, *(parent for parent in path.parents if not parent.exists())]
+    new_directories = [path, *(parent for parent in path.parents if not filesystem.exists(parent))]
     files.make_dirs(path)
     if not _can_write(path):
         raise StoreError(
@@ -179,7 +181,7 @@ def _find_foreign_file(path: Path) -> str | None:
     for entry in path.iterdir():
         if entry.name == layout.LOST_AND_FOUND:
             continue
-        if entry.name not in _INITIAL_ENTRIES or (entry.is_dir() and any(entry.iterdir())):
+        if entry.name not in _INITIAL_ENTRIES or (filesystem.is_dir(entry) and any(entry.iterdir())):
             return entry.name
     return None
 
@@ -190,7 +192,7 @@ def _initialise(path: Path) -> None:
     fd = files.open_lock(path / layout.CATALOG_LOCK)
     try:
         files.lock(fd)
-        if not (path / layout.IDENTITY).exists():
+        if not filesystem.exists(path / layout.IDENTITY):
             for name in layout.DIRECTORIES:
                 files.make_dirs(path / name)
             # Make the directories durable first, because an identity file without them means that topics were lost.
@@ -231,7 +233,8 @@ def home(path: Path) -> str:
     """
     with files.translate_errors("inspect", path):
         machine = Path("/etc/machine-id")
-        identifiers = [machine.read_bytes() if os.access(machine, os.R_OK) else b"", os.fsencode(path.resolve())]
+        machine_id = machine.read_bytes() if os.access(machine, os.R_OK) else b""
+        identifiers = [machine_id, os.fsencode(path.resolve())]
         identifiers += [b"%d" % directory.stat().st_ino for directory in (path, path / layout.TOPICS)]
     return hashlib.sha256(b"\0".join(identifiers)).hexdigest()[:32]
 
@@ -258,6 +261,8 @@ def read_identity(path: Path) -> dict[str, Any]:
         body: dict[str, Any] = json.loads(files.read(path / layout.IDENTITY))
         version = int(body["format"])
     except (ValueError, KeyError, TypeError, OverflowError, RecursionError, OSError) as error:
+        if isinstance(error, OSError):
+            raise_unless_damage(files.to_store_error(error, "read", path / layout.IDENTITY))
         raise StoreFormat(f"{path / layout.IDENTITY} cannot be read: {error}; is this a jjq store?") from error
     check_format(path, version)
     if not isinstance(body.get("id"), str):

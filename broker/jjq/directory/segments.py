@@ -5,6 +5,7 @@ import functools
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from jjq.base import filesystem
 from jjq.catalog.rows import PartitionRow
 from jjq.directory import layout
 from jjq.directory.log.check import check_active, check_segment
@@ -55,7 +56,7 @@ class PartitionFiles:
         return self.directory / layout.data_name(segment)
 
     def is_evicted(self, segment: Segment) -> bool:
-        return segment.key is not None and not self.path(segment).exists()
+        return segment.key is not None and not filesystem.exists(self.path(segment))
 
     def active_location(self, row: PartitionRow) -> str:
         return str(self.directory / f"{row.active}{layout.STREAM}")

@@ -11,6 +11,7 @@ from dataclasses import asdict, fields
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from jjq.base import filesystem
 from jjq.directory import layout
 from jjq.model import Segment, TableSnapshot, is_id, segment_from_json, segment_to_json
 from jjq.system import files
@@ -36,7 +37,7 @@ def is_rewrite(body: dict[str, Any] | None) -> bool:
 
 def is_torn_marker(path: Path, body: dict[str, Any] | None) -> bool:
     """Whether a process died while writing this marker, before it created the data file."""
-    return body is None and path.suffix == layout.JSON and not path.with_suffix(layout.SEALED).exists()
+    return body is None and path.suffix == layout.JSON and not filesystem.exists(path.with_suffix(layout.SEALED))
 
 
 def write_marker(path: Path, topic_id: str, partition: int) -> None:
@@ -157,13 +158,13 @@ class Manifest(NamedTuple):
 def manifests(root: Path) -> Iterator[tuple[Path, Manifest]]:
     """Yields every readable manifest of a store with its path."""
     yield from manifests_in(root / layout.MANIFESTS)
-    for folder in layout.entries(root / layout.WRITER_MANIFESTS):
+    for folder in filesystem.entries(root / layout.WRITER_MANIFESTS):
         yield from manifests_in(folder)
 
 
 def manifests_in(folder: Path) -> Iterator[tuple[Path, Manifest]]:
     with contextlib.suppress(FileNotFoundError):  # maintenance removes empty folders
-        for path in layout.entries(folder):
+        for path in filesystem.entries(folder):
             if manifest := read_manifest(path):
                 yield path, manifest
 

@@ -10,6 +10,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+from jjq.base import filesystem
 from jjq.base.clock import await_instant, host, now_us
 from jjq.catalog.base import Catalog
 from jjq.catalog.rows import MAX_OFFSET, PartitionRow
@@ -262,13 +263,13 @@ class DirectorySource:
     def locate(self, partition: int, segment: Segment) -> SegmentLocation:
         path = self._partition_dir(partition) / f"{segment.uuid}.{segment.kind}"
         cold_path = None if segment.key is None else self._cold().location(segment.key)
-        is_local = segment.kind != LOST and (cold_path is None or path.exists())
+        is_local = segment.kind != LOST and (cold_path is None or filesystem.exists(path))
         return SegmentLocation(str(path) if is_local else cold_path, is_local, cold_path)
 
     def missing_error(self, partition: int, segment: Segment, start: int, end: int) -> DamagedSegment:
         path = self._partition_dir(partition) / f"{segment.uuid}.{segment.kind}"
         paths = [path, path.with_suffix(".index")] if segment.kind == "arrows" else [path]
-        missing_path = next((file for file in paths if not file.exists()), None)
+        missing_path = next((file for file in paths if not filesystem.exists(file)), None)
         if missing_path is not None:
             self._catalog.check_not_replaced()
         reason = f"offsets {start} to {end - 1} are not in it" if missing_path is None else "the file is missing"

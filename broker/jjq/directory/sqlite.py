@@ -20,10 +20,11 @@ from pathlib import Path
 from typing import Any, Self
 from urllib.parse import quote_from_bytes
 
+from jjq.base import filesystem
 from jjq.base.blocking import before_blocking
 from jjq.base.clock import now_us
+from jjq.base.error_causes import USE_TEMPORARY
 from jjq.base.forks import register_at_fork
-from jjq.base.shortages import USE_TEMPORARY
 from jjq.catalog.statements import QUERIES, migrations
 from jjq.directory.layout import BACKUP_MARKER
 from jjq.directory.sqlite_additions import ADDITIONS, REPLACED_MESSAGE, TRIGGERS, missing_additions
@@ -352,7 +353,7 @@ class SqliteDriver:
         store = self.path.parent
         if file_id is not None:
             message = f"{store} was replaced by another store or a copy while it was open; open it again"
-        elif (store / "jjq.json").exists():
+        elif filesystem.exists(store / "jjq.json"):
             message = (
                 f"the catalog {self.path} was removed while it was open; "
                 "close the store and run `jjq repair`, also after restoring a copy, which may lack the latest records"
@@ -468,14 +469,16 @@ class SqliteDriver:
                 return connection
             # SQLite also reports a file system without locks as busy. A backup without a write-ahead log is not really
             # in use, so copy it instead of waiting.
-            if self.path.with_name(BACKUP_MARKER).exists() and not os.path.exists(f"{self.path}-wal"):
+            if filesystem.exists(self.path.with_name(BACKUP_MARKER)) and not filesystem.exists(f"{self.path}-wal"):
                 break
+        if denied := self._permission_error():
+            raise denied
         with files.translate_errors(USE_TEMPORARY, "TMPDIR"):
             self._copy = tempfile.TemporaryDirectory(prefix="jjq-catalog-")
             target = Path(self._copy.name) / self.path.name
             for suffix in ("-wal", ""):
                 source = self.path.with_name(self.path.name + suffix)
-                if source.exists():
+                if filesystem.exists(source):
                     shutil.copyfile(source, target.with_name(target.name + suffix))
         return self._connect(_to_uri(target))
 
@@ -488,6 +491,8 @@ class SqliteDriver:
             # The first connection needs disk space for the shared-memory file.
             if "disk is full" in reason or getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_IOERR_SHMSIZE:
                 reason = f"database or disk is full{files.FULL_DISK_ADVICE}"
+            elif denied := self._permission_error():
+                raise files.to_store_error(denied, "open the catalog", self.path) from error
             raise StoreError(f"the catalog {self.path} cannot be used: {reason}", path=str(self.path)) from error
         except sqlite3.DatabaseError as error:
             if REPLACED_MESSAGE in str(error):
@@ -497,7 +502,20 @@ class SqliteDriver:
                 path=str(self.path),
             ) from error
         except OSError as error:
-            raise StoreError(f"cannot use {self._lock_path}: {error.strerror}", path=str(self._lock_path)) from error
+            raise files.to_store_error(error, "use", error.filename or self._lock_path) from error
+
+    def _permission_error(self) -> OSError | None:
+        """Returns the error that keeps this user from reading the catalog's files, which SQLite does not name.
+
+        It does not open them, because closing a descriptor would release SQLite's locks.
+        """
+        for name in (f"{self.path}{suffix}" for suffix in ("", "-wal", "-shm")):
+            try:
+                if filesystem.exists(name) and not os.access(name, os.R_OK, effective_ids=True):
+                    return OSError(errno.EACCES, os.strerror(errno.EACCES), name)
+            except OSError as error:
+                return error
+        return None
 
     def before_fork(self) -> None:
         """Closes the connection while the mutex is held. Parent and child both reconnect on their next use.

@@ -3,11 +3,11 @@
 import contextlib
 import itertools
 import logging
-import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from jjq.base import filesystem
 from jjq.base.clock import now_us
 from jjq.base.names import is_earlier
 from jjq.catalog.base import Catalog
@@ -51,7 +51,9 @@ class DirectoryTopics:
 
     def create(self, row: TopicRow) -> bool:
         """Creates a topic. The files come first, so that a topic in the catalog always has them."""
-        if os.path.exists(self._topics_dir / row.id) or self._catalog.is_garbage(layout.topic_key(row.id)):
+        with files.translate_errors("create", self._topics_dir / row.id):
+            has_directory = filesystem.exists(self._topics_dir / row.id)
+        if has_directory or self._catalog.is_garbage(layout.topic_key(row.id)):
             return False
         try:
             _add_partitions(self._root, self._catalog, row.id, range(row.partitions))
@@ -154,14 +156,14 @@ class DirectoryTopics:
         bytes_by_topic = dict.fromkeys(topic_ids, 0)
         for topic_id in topic_ids:
             with contextlib.suppress(OSError):  # the topic was deleted
-                for path in (self._topics_dir / topic_id).glob("[0-9]*/*"):
+                for path in filesystem.entries(self._topics_dir / topic_id, "[0-9]*/*"):
                     with contextlib.suppress(OSError):
                         bytes_by_topic[topic_id] += path.stat().st_size
         return bytes_by_topic
 
     def modified_us(self, topic_id: str) -> int:
         """When any partition of the topic was last written. Raises OSError."""
-        return max(map(layout.modified_us, (self._topics_dir / topic_id).glob("[0-9]*/*")), default=0)
+        return max(map(layout.modified_us, filesystem.entries(self._topics_dir / topic_id, "[0-9]*/*")), default=0)
 
 
 class _TopicLock:

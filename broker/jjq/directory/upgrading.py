@@ -14,6 +14,7 @@ import errno
 from collections.abc import Callable
 from pathlib import Path
 
+from jjq.base import filesystem
 from jjq.directory import layout, root
 from jjq.errors import StoreError, StoreFormat
 from jjq.system import files
@@ -110,7 +111,7 @@ def lock_alone(path: Path, lock_fd: int) -> str | None:
     if not files.lock(lock_fd, wait=False):
         return root.describe_users(path / layout.STORE_LOCK)
     topics_path = path / layout.TOPICS
-    if not topics_path.is_dir():
+    if not filesystem.is_dir(topics_path):
         return None
     # One check is enough, because a process needs `store.lock` to take this lock.
     fd = files.open_lock(topics_path, read_only=True)

@@ -145,7 +145,7 @@ def _list_directory(path: str, key: str, modified_ns: int, old_listing: _Listing
         with contextlib.suppress(OSError):  # it was just removed
             if known_file is not None and known_file.inode == entry.inode():
                 listing.finished_files[name] = known_file
-            elif entry.is_dir() and (not entry.is_symlink() or layout.may_be_linked(child)):
+            elif entry.is_dir() and (not entry.is_symlink() or layout.may_be_linked(child)):  # best effort
                 listing.directories.append(child)
             elif _is_finished(child, entry, entries):
                 listing.finished_files[name] = _File.of(entry.stat(follow_symlinks=False))

@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from jjq.base import filesystem
 from jjq.catalog.base import Catalog
 from jjq.catalog.rows import PartitionRow
 from jjq.directory import layout
@@ -177,7 +178,7 @@ class DirectoryWatch:
         if not partition.lock.path:
             lock = partition.directory / "lock"
             with contextlib.suppress(OSError):
-                if not lock.exists():
+                if not filesystem.exists(lock):
                     lock.touch()
             partition.lock.move(lock)
         return partition

@@ -9,7 +9,7 @@ import random
 from typing import Any, NamedTuple
 
 from jjq.base.checks import check_number
-from jjq.base.shortages import raise_if_shortage
+from jjq.base.error_causes import raise_unless_damage
 from jjq.catalog.consistency import partition_problems
 from jjq.catalog.rows import MAX_OFFSET, PartitionRow
 from jjq.config import has_bases
@@ -41,7 +41,7 @@ def _check_object(request: tuple[PartitionSegments, Segment, bool]) -> tuple[Seg
         else:
             files.check_exists(segment)
     except (DamagedSegment, OSError) as error:
-        raise_if_shortage(error)
+        raise_unless_damage(error)
         return segment, error
     return segment, None
 
@@ -60,7 +60,8 @@ def verify(context: Context, progress: Progress | None = None, *, sample: float 
     try:
         return Verifier(context, progress, sample).run()
     except OSError as error:
-        raise StoreError(f"cannot verify {context.location}: {error}", errno=error.errno) from error
+        details = {"operation": "verify", "path": str(error.filename or context.location), "errno": error.errno}
+        raise StoreError(f"cannot verify {context.location}: {error}", **details) from error
 
 
 class Verifier:
@@ -98,7 +99,7 @@ class Verifier:
             self._storage.check_inventory()
             self._check_cold_store()
         except (StoreFormat, StoreError) as error:
-            raise_if_shortage(error)
+            raise_unless_damage(error)
             if isinstance(error, StoreFormat) and "path" not in error.details:
                 raise  # a later format, which this version cannot judge
             self._add_problem("catalog", error.message, path=self._storage.catalog_location)
@@ -273,7 +274,7 @@ class Verifier:
     def _add_file_problem(
         self, files: PartitionSegments, path: str | None, start: int, end: int, error: DamagedSegment | OSError
     ) -> None:
-        raise_if_shortage(error)
+        raise_unless_damage(error)
         if isinstance(error, DamagedSegment):
             lost_range = error.details.get("lost")
             start, end = lost_range if lost_range is not None and lost_range[1] > lost_range[0] else (start, end)
@@ -283,12 +284,8 @@ class Verifier:
             path = str(error.filename or path)
             end_text = f"to {end - 1}" if end > start else "and up"  # the end of a missing active file is unknown
             finding = "missing", f"{path} is missing: offsets {start} {end_text}", RESTORE_OR_REPAIR
-        else:
-            finding = (
-                "damaged",
-                f"{path} cannot be read: {error.strerror or error}",
-                "Check the disk, then run `jjq repair`",
-            )
+        else:  # it is not a regular file
+            finding = "damaged", f"{path} cannot be read: {error.strerror or error}", RUN_REPAIR
         self._report.problems.append(Problem(*finding, files.topic.name, files.partition, path, start, end))
 
     def _check_active(self, files: PartitionSegments, row: PartitionRow) -> bool:

@@ -4,6 +4,7 @@ Each reader records its findings as small files in a common directory. It writes
 so at least one of two conflicting readers sees the conflict. The entries outlive the input files.
 """
 
+import contextlib
 import hashlib
 import json
 import uuid
@@ -12,6 +13,7 @@ from pathlib import Path
 
 import pyarrow as pa
 
+from jjq.base import filesystem
 from jjq.loading.conventions import ConventionFinding, Conventions
 from jjq.loading.options import InputError
 from jjq.loading.reader import read_tables
@@ -29,7 +31,10 @@ class ConventionLedger:
     """
 
     def __init__(self, checkpoint: Path | None, sources: Sequence[InputSource]) -> None:
-        self._directory = checkpoint / _DIRECTORY if checkpoint is not None and checkpoint.is_dir() else None
+        self._directory = None
+        with _reading(checkpoint):
+            if checkpoint is not None and filesystem.is_dir(checkpoint):
+                self._directory = checkpoint / _DIRECTORY
         self._conventions = Conventions(sources)
         self._recorded_findings = self._load_findings()
         for finding in self._recorded_findings:
@@ -67,13 +72,22 @@ class ConventionLedger:
 
     def _load_findings(self) -> set[ConventionFinding]:
         findings = set()
-        for file in self._directory.glob("*.json") if self._directory else ():
-            try:
-                path, *other_fields = json.loads(file.read_text())
-            except FileNotFoundError:  # withdrawn after a conflict
-                continue
-            findings.add(ConventionFinding(tuple(path), *other_fields))
+        with _reading(self._directory):
+            for file in filesystem.entries(self._directory, "*.json") if self._directory else ():
+                try:
+                    path, *other_fields = json.loads(file.read_text())
+                except FileNotFoundError:  # withdrawn after a conflict
+                    continue
+                findings.add(ConventionFinding(tuple(path), *other_fields))
         return findings
+
+
+@contextlib.contextmanager
+def _reading(directory: Path | None) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise InputError(f"cannot read {error.filename or directory}: {error.strerror}") from error
 
 
 def _depends_on_data(finding: ConventionFinding, source: InputSource) -> bool:

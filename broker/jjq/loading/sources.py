@@ -17,6 +17,7 @@ lazy import lzma
 
 import pyarrow as pa
 
+from jjq.base import filesystem
 from jjq.loading.delta import DeltaInput
 from jjq.loading.delta_folder import LocalFolder, TableFolder
 from jjq.loading.options import InputError, ReadOptions
@@ -71,7 +72,7 @@ def find_inputs(paths: Sequence[Path | TableFolder], file_format: str | None, no
                 inputs.append(_open_delta_table(path, file_format))
             elif str(path) == "-":
                 inputs.append(InputFile(None))
-            elif (path / "_delta_log").is_dir():
+            elif filesystem.is_dir(path / "_delta_log"):
                 inputs.append(_open_delta_table(LocalFolder(path), file_format))
             elif stat.S_ISDIR(path.stat().st_mode):
                 inputs += _find_data_files(path, file_format, notify)
@@ -118,14 +119,14 @@ def _walk_files(directory: Path) -> Iterator[Path]:
         raise InputError(f"{directory} is {_MANAGED_DIRECTORY_MARKERS[min(markers)]}, not a directory of data files")
     # Also refuse an Iceberg table's `data` directory, whose metadata is in the parent directory.
     table = directory.resolve().parent if directory.resolve().name == "data" else directory
-    if any(_ICEBERG_METADATA.fullmatch(file.name) for file in table.glob("metadata/*.metadata.json*")):
+    if any(_ICEBERG_METADATA.fullmatch(file.name) for file in filesystem.entries(table / "metadata")):
         raise InputError(
             f"{table} is an Iceberg table, whose files keep deleted rows; export its current rows to Parquet and load that"
         )
     for name in names:
         if not name.startswith(".") and ("=" in name or not name.startswith("_")):
             path = directory / name
-            yield from _walk_files(path) if path.is_dir() else [path]
+            yield from _walk_files(path) if filesystem.is_dir(path) else [path]
 
 
 class InputSource:

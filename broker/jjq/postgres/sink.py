@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pyarrow as pa
 
+from jjq.base import filesystem
 from jjq.catalog.rows import staged_segment
 from jjq.errors import JjqError, ObjectStoreUnavailable, StagedFileMissing
 from jjq.format.codec import NO_TS
@@ -190,7 +191,7 @@ class PostgresSink:
         self._bucket.upload_staged(staged, owner)
 
     def persist(self, staged: Sequence[StagedFile], owner: FileOwner = NO_OWNER) -> list[StagedFile]:
-        local_files = [file for file in staged if self._bucket.scratch(file.uuid).exists()]
+        local_files = [file for file in staged if filesystem.exists(self._bucket.scratch(file.uuid))]
         members = self._bucket.upload_packed(local_files, owner)
         return [members.get(file.uuid, file) for file in staged]
 

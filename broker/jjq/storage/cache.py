@@ -210,7 +210,7 @@ class HotStore:
         with self._mutex:
             uuids = list(self._entries)
         for uuid in uuids:
-            if (path := self.open_path(uuid)) is not None and not os.path.exists(path):
+            if (path := self.open_path(uuid)) is not None and not os.path.exists(path):  # best effort
                 self.release_files(uuid)
         self._trim()  # also drops idle batches
 
@@ -415,7 +415,10 @@ class HotStore:
         for uuid, entry in list(self._entries.items()):
             if entry.pinned_by or isinstance(entry.file, ColdReader):
                 continue
-            is_removed = entry.active_bytes() is None if entry.file is None else not entry.file.path.exists()
+            if entry.file is None:
+                is_removed = entry.active_bytes() is None
+            else:
+                is_removed = not entry.file.path.exists()  # best effort: a reader opens the file again
             if is_removed:
                 del self._entries[uuid]
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from typing import NamedTuple, Protocol
 
-from jjq.base.shortages import USE_TEMPORARY
+from jjq.base.error_causes import USE_TEMPORARY
 from jjq.catalog.rows import Driver
 from jjq.errors import StoreError
 

@@ -95,7 +95,7 @@ class FilePool:
                 continue
             _, key = pool_key
             path = owner.open_path(key)
-            if path and not os.path.exists(path):
+            if path and not os.path.exists(path):  # best effort: a closed file is reopened when it is needed
                 owner.release_files(key)
 
 

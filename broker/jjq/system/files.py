@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+from jjq.base import filesystem
 from jjq.errors import StoreError
 from jjq.system import platform
 from jjq.system.posix import AVAILABLE, F_UNLCK, fcntl
@@ -197,7 +198,7 @@ def sync_dir(path: Path) -> None:
 
 def make_dirs(path: Path, within: Path | None = None) -> None:
     """Create a directory and its parents. Fails if the store `within` is gone, rather than recreating it."""
-    if within is not None and not (within / "jjq.json").exists():
+    if within is not None and not filesystem.exists(within / "jjq.json"):
         raise FileNotFoundError(errno.ENOENT, f"the store {STORE_GONE}", str(within))
     path.mkdir(parents=True, exist_ok=True)
 
@@ -217,7 +218,7 @@ def move(source: Path, target: Path) -> None:
     except OSError as error:
         if error.errno != errno.EXDEV:
             raise
-        if source.is_symlink() or not source.is_file():
+        if filesystem.is_symlink(source) or not filesystem.is_file(source):
             shutil.move(source, target)
             return
         shutil.copy2(source, target)

@@ -52,7 +52,8 @@ class LockSet:
         """Pass the held locks to an idle child process, and close their descriptors in this process."""
         if not self._pipe:
             self._pipe.extend(os.pipe())
-        command = [_SHELL, "-c", _SHELL_SCRIPT] if os.path.exists(_SHELL) else [sys.executable, "-ISc", _PYTHON_SCRIPT]
+        has_shell = os.path.exists(_SHELL)  # best effort
+        command = [_SHELL, "-c", _SHELL_SCRIPT] if has_shell else [sys.executable, "-ISc", _PYTHON_SCRIPT]
         self._children.append(
             subprocess.Popen(
                 [*command, "jjq-locks"],

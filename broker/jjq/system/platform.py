@@ -140,7 +140,7 @@ def processes_using(path: Path) -> dict[int, str]:
     """
     name = os.path.realpath(path)
     names_by_pid = {}
-    for process in Path("/proc").glob("[0-9]*") if LINUX else ():
+    for process in Path("/proc").glob("[0-9]*") if LINUX else ():  # best effort: only for a message
         with contextlib.suppress(OSError):
             link_count = sum(linked_paths((link.path,)) == (name,) for link in os.scandir(process / "fd"))
             is_this_process = int(process.name) == os.getpid()

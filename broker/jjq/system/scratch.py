@@ -7,6 +7,7 @@ import time
 import uuid
 from pathlib import Path
 
+from jjq.base import filesystem
 from jjq.system.liveness import LivenessLock, is_locked
 
 _LOCK = "lock"
@@ -40,10 +41,10 @@ class ScratchDirectory:
 def remove_abandoned() -> int:
     """Removes this user's directories whose processes have exited. Returns their number."""
     removed_count = 0
-    for path in Path(tempfile.gettempdir()).glob("jjq-" + "[0-9a-f]" * 32):
+    for path in Path(tempfile.gettempdir()).glob("jjq-" + "[0-9a-f]" * 32):  # best effort
         with contextlib.suppress(OSError):
             status = path.lstat()
-            if status.st_uid != os.geteuid() or path.is_symlink():
+            if status.st_uid != os.geteuid() or filesystem.is_symlink(path):
                 continue
             names = {file.name for file in path.iterdir()}
             was_locked = names > {_LOCK}  # the owner takes the lock before it adds other files

@@ -25,6 +25,7 @@ from py4j.protocol import Py4JJavaError
 from pyspark.find_spark_home import _find_spark_home
 
 from jjq import JjqError
+from jjq.base import filesystem
 from jjq.base.release import VERSION
 from pyspark_jjq.adapter.release import UNNAMED_RELEASE
 from pyspark_jjq.minimum_spark import require_spark_4
@@ -61,7 +62,7 @@ def sources() -> dict[str, bytes]:
 
 def _read_files(folder: Traversable, prefix: str = "") -> Iterator[tuple[str, bytes]]:
     for entry in folder.iterdir():
-        if entry.is_dir():
+        if entry.is_dir():  # best effort: a resource of this package
             yield from _read_files(entry, f"{prefix}{entry.name}/")
         elif entry.name != "package-info.java":
             yield prefix + entry.name, entry.read_bytes()
@@ -89,7 +90,7 @@ def write_jar(target: Path, gateway: Any = None) -> None:
         for name, text in sources().items():
             Path(scratch, name).parent.mkdir(parents=True, exist_ok=True)
             Path(scratch, name).write_bytes(text)
-        files = sorted(map(str, Path(scratch).rglob("*.java")))
+        files = sorted(str(path) for path in filesystem.descendants(Path(scratch)) if path.suffix == ".java")
         if gateway:
             _compile_in_driver(files, classes, gateway)
         else:
@@ -97,7 +98,7 @@ def write_jar(target: Path, gateway: Any = None) -> None:
         with zipfile.ZipFile(jar, "w", zipfile.ZIP_DEFLATED) as archive:
             archive.writestr(marker, b"")
             archive.writestr(_RELEASE_ENTRY, VERSION)
-            for class_file in sorted(classes.rglob("*.class")):
+            for class_file in sorted(path for path in filesystem.descendants(classes) if path.suffix == ".class"):
                 archive.write(class_file, class_file.relative_to(classes))
             # Format names ignore case, but class names do not, so add a copy of the class for each spelling of "jjq".
             entry = (classes / "jjq" / "DefaultSource.class").read_bytes()
@@ -181,7 +182,7 @@ def _compile_in_driver(files: list[str], classes: Path, gateway: Any) -> None:
 def _compile_in_new_jvm(files: list[str], classes: Path) -> None:
     """Compile the adapter with the Java and Spark that pyspark would start."""
     java = os.path.join(home, "bin", "java") if (home := os.environ.get("JAVA_HOME")) else "java"
-    class_path = _class_path_without_adapter(sorted(Path(_find_spark_home(), "jars").glob("*.jar")))
+    class_path = _class_path_without_adapter(filesystem.entries(Path(_find_spark_home(), "jars"), "*.jar"))
     arguments = ["-cp", class_path, *_JANINO, "-classpath", class_path, "-d", str(classes), *files]
     argument_file = classes.with_name("arguments")  # a class path can be too long for a command line
     argument_file.write_bytes(

@@ -15,7 +15,9 @@ lazy from pyspark_jjq.host.processes import run_host
 def _has_pyspark(version: str) -> bool:
     spec = importlib.util.find_spec("pyspark")
     file = Path(spec.origin).with_name("version.py") if spec and spec.origin else None
-    return file is not None and file.is_file() and version in file.read_text().replace("'", '"').split('"')
+    if file is None or not file.is_file():  # best effort: the JVM's own copy of pyspark is used instead
+        return False
+    return version in file.read_text().replace("'", '"').split('"')
 
 
 def main(jar_release: str, spark_version: str, spark_path: str) -> None:

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
+from jjq.base import filesystem
 from pyspark_jjq.jobs.checks import Refused
 from pyspark_jjq.jobs.flags import as_local
 
@@ -72,7 +73,7 @@ def next_file(files: Path, checkpoint: str) -> Path | None:
         return None
     unread_files = []
     for path in files.iterdir():
-        if path.is_dir():
+        if filesystem.is_dir(path):
             if "=" in path.name:  # the directory's name supplies a column
                 return None
         elif is_visible(path) and str(path) not in recorded_paths:
@@ -88,7 +89,7 @@ def _recorded_files(checkpoint: str) -> set[str] | None:
         return None
     paths = set()
     try:
-        for log in (directory / "sources" / "0").glob("[0-9]*"):
+        for log in filesystem.entries(directory / "sources" / "0", "[0-9]*"):
             for line in log.read_text(encoding="utf-8").splitlines()[1:]:  # the first line is the version
                 paths.add(unquote(urlsplit(json.loads(line)["path"]).path))
     except OSError, ValueError, LookupError, TypeError:

@@ -20,6 +20,7 @@ from pyspark.sql import DataFrame, SparkSession, functions, types
 from pyspark.sql.pandas.types import from_arrow_schema
 
 from jjq import JjqError
+from jjq.base import filesystem
 from jjq.base.terminal import escape_controls
 from jjq.columns.casting import conform
 from jjq.columns.schema import check_schema
@@ -83,7 +84,7 @@ class FileStream:
     def __init__(self, options: argparse.Namespace) -> None:
         self._options = options
         self._directory = Path(os.path.normpath(options.files))
-        if not self._directory.is_dir():
+        if not filesystem.is_dir(self._directory):
             raise Refused(f"--files: {options.files} is not a directory")
         flags = ["--" + name.replace("_", "-") for name in _LOADER_FLAGS if getattr(options, name) is not None]
         flags += ["--format arrow"] if options.format == "arrow" else []
@@ -220,7 +221,7 @@ def _print_note(message: str) -> None:
 def _data_files(directory: Path) -> Iterator[Path]:
     """Yield the non-empty files that Spark lists: those in the directory and its NAME=VALUE subdirectories."""
     for path in sorted(directory.iterdir()):
-        if path.is_dir():
+        if filesystem.is_dir(path):
             if "=" in path.name and not path.name.startswith("."):
                 yield from _data_files(path)
         elif csv_headers.is_visible(path):

@@ -16,6 +16,7 @@ from pyspark.sql.streaming.query import StreamingQuery
 from pyspark.sql.streaming.readwriter import DataStreamWriter
 
 import jjq
+from jjq.base import filesystem
 from jjq.base.checks import counted
 from jjq.base.terminal import escape_controls
 from jjq.base.urls import is_database_url
@@ -121,7 +122,7 @@ def _exclusive_checkpoint(checkpoint: str, job: str, store_id: str) -> Iterator[
             ) from None
         file = path / _OWNER_FILE
         # The empty strings are the defaults for a missing or incomplete file.
-        owner, owner_store, *_ = [*(file.read_text().splitlines() if file.exists() else []), "", ""]
+        owner, owner_store, *_ = [*(file.read_text().splitlines() if filesystem.exists(file) else []), "", ""]
         if owner not in ("", job):
             raise Refused(f"--checkpoint: {checkpoint} belongs to {owner}; give each query its own checkpoint")
         if owner_store not in ("", store_id):
@@ -170,6 +171,9 @@ def run(name: str, main: Callable[[], None]) -> int:
     except (Refused, jjq.JjqError) as error:
         print(f"{name}: {escape_controls(str(error))}", file=sys.stderr)
         return REFUSED
+    except OSError as error:  # a store raises JjqError, so this concerns a path that an option names
+        print(f"{name}: {escape_controls(str(error))}", file=sys.stderr)
+        return FAILED
     except PySparkException as error:
         print(f"{name}: {escape_controls(_summarize_error(error))}", file=sys.stderr)
         return FAILED

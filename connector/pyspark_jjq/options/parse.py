@@ -14,6 +14,7 @@ from typing import Any
 from urllib.parse import unquote
 
 from jjq import InvalidArgument, TopicConfig
+from jjq.base import filesystem
 from jjq.base.checks import reject_tilde, short_repr
 from jjq.base.urls import is_connection_string, is_database_url, without_password
 from jjq.config import MAX_PARTITIONS
@@ -459,7 +460,7 @@ def _check_checkpoint(checkpoint: str, store: str) -> None:
 
 def to_local_path(path: str) -> str:
     """Convert a `file:` URI to a path. Users may percent-encode it but Spark does not, so both forms work."""
-    if is_connection_string(path) and not is_database_url(path) and not os.path.isdir(path):
+    if is_connection_string(path) and not is_database_url(path) and not os.path.isdir(path):  # best effort
         raise InvalidArgument(
             'path looks like a database connection string; use .option("url", "postgresql://host/db")'
         )
@@ -474,7 +475,7 @@ def to_local_path(path: str) -> str:
                 'with three slashes; for a remote store, use .option("broker", "jjq://host:4750")'
             )
         uri_path = "/" + rest
-    return uri_path if os.path.exists(uri_path) else unquote(uri_path)
+    return uri_path if filesystem.exists(uri_path) else unquote(uri_path)
 
 
 def _parse_broker(url: str, options: Mapping[str, str], files: str | None) -> BrokerUrl:

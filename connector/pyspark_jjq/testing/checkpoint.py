@@ -5,6 +5,8 @@ import json
 from collections.abc import Iterator
 from pathlib import Path
 
+from jjq.base import filesystem
+
 
 class Checkpoint:
     """A local checkpoint. Spark logs a micro-batch in `offsets` before it runs, and in `commits` afterwards."""
@@ -43,11 +45,11 @@ class Checkpoint:
             yield
         finally:
             for file, content in contents.items():
-                if not file.exists():  # keep a rewritten commit file, which refers to the rewritten state
+                if not filesystem.exists(file):  # keep a rewritten commit file, which refers to the rewritten state
                     file.write_bytes(content)
 
     def _log_files(self, log: str) -> dict[int, Path]:
-        return {int(file.name): file for file in (self._path / log).glob("*") if file.name.isdigit()}
+        return {int(file.name): file for file in filesystem.entries(self._path / log) if file.name.isdigit()}
 
 
 def _source_offsets(entry: Path) -> list[bytes]:

@@ -14,6 +14,7 @@ from pyspark import TaskContext
 lazy from py4j.protocol import Py4JError
 
 from jjq import InvalidArgument
+from jjq.base import filesystem
 from pyspark_jjq.options.parse import to_local_path
 
 _BATCH_TIME = re.compile(rb'"batchTimestampMs":(\d+)')
@@ -68,7 +69,10 @@ def location_digest(checkpoint: str) -> str:
 
 
 def read_local(checkpoint: str | None, query_id: str, batch: int) -> LoggedBatch | None:
-    """Read a micro-batch's entry in the offset log. Return None unless the query's checkpoint is on this machine."""
+    """Read a micro-batch's entry in the offset log. Return None unless this process can read the query's checkpoint.
+
+    The path may be another machine's, so an error is no failure: the callers treat the entry as unknown, never as absent.
+    """
     if not checkpoint:
         return None
     try:
@@ -76,7 +80,7 @@ def read_local(checkpoint: str | None, query_id: str, batch: int) -> LoggedBatch
         if json.loads((root / "metadata").read_bytes())["id"] != query_id:
             return None
         log_entry = (root / "offsets" / str(batch)).read_bytes()
-        return LoggedBatch.parse(log_entry, checkpoint, has_state=(root / "state").exists())
+        return LoggedBatch.parse(log_entry, checkpoint, has_state=filesystem.exists(root / "state"))
     except OSError, ValueError, KeyError, TypeError, InvalidArgument:
         return None
 

@@ -17,6 +17,7 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from jjq.base import filesystem
 from jjq.base.clock import now_us
 from jjq.catalog.base import Catalog
 from jjq.catalog.rows import MAX_OFFSET
@@ -488,7 +489,7 @@ class Archiver:
         path = self._large_objects.location(file.digest)
 
         def unmark_if_pushed_again() -> None:
-            if path.exists():  # it has just been pushed again
+            if filesystem.exists(path):  # it has just been pushed again
                 self._uploads.set_evicted(file.digest, False)
 
         check = partial(check_archived, self._objects, str(file.key), file.digest)
@@ -520,7 +521,7 @@ class Archiver:
                     self._report.evicted += 1
                     self._report.evicted_bytes += job.size
                     job.on_evicted()
-                elif job.path.exists():
+                elif filesystem.exists(job.path):
                     self._uploads.retire(job.subject)
                     self._report.errors.append(
                         f"the archived copy of {job.path} is damaged or missing; the next run replaces it"

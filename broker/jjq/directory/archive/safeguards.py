@@ -11,6 +11,7 @@ from dataclasses import asdict, fields
 from pathlib import Path
 from typing import Any
 
+from jjq.base import filesystem
 from jjq.base.clock import now_us
 from jjq.catalog.base import Catalog
 from jjq.catalog.retention import awaited_groups
@@ -25,7 +26,7 @@ def describe(root: Path, catalog: Catalog, topics: Collection[TopicRow]) -> dict
 
     The fields say whether the store has access tokens, and which consumers and groups retention waits for.
     """
-    has_tokens = (root / layout.TOKENS).exists()
+    has_tokens = filesystem.exists(root / layout.TOKENS)
     waits_by_topic = {topic.id: _retention_waits(topic) for topic in topics}
     consumers: dict[str, list[dict[str, Any]]] = {topic_id: [] for topic_id in waits_by_topic}
     groups: dict[str, list[str]] = {}

@@ -8,6 +8,7 @@ import json
 from collections.abc import Callable, Collection
 from pathlib import Path
 
+from jjq.base import filesystem
 from jjq.catalog.base import Catalog
 from jjq.catalog.meta_keys import Meta
 from jjq.directory import layout, topic_file
@@ -138,7 +139,9 @@ class TopicFiles:
 
         The bucket's earlier owner leaves such a file if it corrected a table after the backup that has now adopted it.
         """
-        if not is_id(topic_id) or (self._root / layout.topic_key(topic_id)).exists():  # the catalog may be outdated
+        if not is_id(topic_id) or filesystem.exists(
+            self._root / layout.topic_key(topic_id)
+        ):  # the catalog may be outdated
             return False
         text = self._objects.get_many([_topic_file_key(topic_id)])[_topic_file_key(topic_id)]
         body = layout.from_json(text or b"", require_checksum=True)

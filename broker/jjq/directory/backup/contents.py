@@ -8,6 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
+from jjq.base import filesystem
 from jjq.base.clock import now_us
 from jjq.catalog.base import Catalog
 from jjq.catalog.rows import PartitionRow, start_lineage, update_partition
@@ -148,7 +149,7 @@ class BackupContents:
 
     def _add_unless_evicted(self, path: Path, length: int, checksum: int | str, label: str) -> None:
         self._add_metadata(path.with_suffix(layout.JSON))
-        if path.exists() or not self._catalog.uploads.live_key(path.stem):
+        if filesystem.exists(path) or not self._catalog.uploads.live_key(path.stem):
             self.data_files[str(path.relative_to(self._root))] = DataFile(path, length, checksum, label)
         else:
             self.evicted_count += 1
@@ -222,7 +223,7 @@ class BackupContents:
         object_files = ObjectFiles(self._root)
         for digest, size, *_ in objects.all():
             path = object_files.location(digest)
-            if objects.count_begun(digest) or (objects.topic_ids(digest) and path.exists()):
+            if objects.count_begun(digest) or (objects.topic_ids(digest) and filesystem.exists(path)):
                 self._add_unless_evicted(path, size, digest, "large objects")
 
 

@@ -5,6 +5,7 @@ import shlex
 from collections.abc import Callable
 from pathlib import Path
 
+from jjq.base import filesystem
 from jjq.catalog.rows import MAX_OFFSET
 from jjq.directory import layout, provenance
 from jjq.directory.backup import rollback
@@ -22,7 +23,7 @@ type _PreparedBackup = tuple[BackupContents, list[str]]  # the new backup's cont
 
 def restore(backup: Path, path: Path, progress: Progress | None) -> BackupReport:
     """Copies a backup to `path`. Raises InvalidArgument if `path` already has a store or a backup."""
-    if (path / layout.IDENTITY).exists():
+    if filesystem.exists(path / layout.IDENTITY):
         raise InvalidArgument(
             f"{path} already has a store or a backup, so nothing was restored; restore to a new or empty directory, "
             "or stop this one's users and move it aside"
@@ -124,7 +125,7 @@ def _copy_store(
         key_by_fingerprint = {
             fingerprint: key
             for key, fingerprint in fingerprint_by_key.items()
-            if key not in missing_sizes and (target.path / key).exists()
+            if key not in missing_sizes and filesystem.exists(target.path / key)
         }
         for key, length in missing_sizes.items():
             meter.label = contents.data_files[key].label

@@ -14,6 +14,8 @@ import stat
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
+from jjq.base import filesystem
+from jjq.base.error_causes import raise_unless_damage
 from jjq.catalog.base import Catalog
 from jjq.catalog.rows import add_garbage
 from jjq.directory import layout, provenance, root, topic_file
@@ -46,9 +48,9 @@ class BackupTarget:
         """Locks the directory, which must be new, empty or a backup of this store."""
         marker = self.path / layout.BACKUP_MARKER
         for ancestor in self.path.resolve().parents:
-            if (ancestor / layout.IDENTITY).exists():
+            if filesystem.exists(ancestor / layout.IDENTITY):
                 raise InvalidArgument(f"{self.path} is inside the store {ancestor}; use a directory outside it")
-        if not self.path.exists():
+        if not filesystem.exists(self.path):
             files.make_dirs(self.path.parent)
             self.path.mkdir(stat.S_IMODE(self._source.stat().st_mode) | stat.S_IRWXU, exist_ok=True)
             files.sync_dir(self.path.parent)
@@ -70,7 +72,7 @@ class BackupTarget:
             files.close(fd)
 
     def remove_temporary_files(self) -> None:
-        for path in sorted(self.path.glob(f"{layout.BACKUP_TEMPORARY}*")):
+        for path in filesystem.entries(self.path, f"{layout.BACKUP_TEMPORARY}*"):
             files.unlink(path)
 
     @contextlib.contextmanager
@@ -109,7 +111,7 @@ class BackupTarget:
             )
 
     def _is_usable_catalog(self, name: str) -> bool:
-        if (path := self.path / name).exists() and path.stat().st_size:
+        if filesystem.exists(path := self.path / name) and path.stat().st_size:
             with contextlib.suppress(StoreFormat), self.catalog(name) as catalog:
                 return not catalog.problems() and not any(newer_files(self.path, catalog))
         return False
@@ -130,17 +132,17 @@ class BackupTarget:
         """Frees the space of files that a failed run left, unless this run would have to copy them again."""
         catalogs = [source] if previous_catalog is None else [previous_catalog, source]
         for key in layout.walk(self.path) if previous_catalog is None else previous_catalog.garbage():
-            is_file = layout.SEGMENT_PATH.fullmatch(key) and (self.path / key).exists()
+            is_file = layout.SEGMENT_PATH.fullmatch(key) and filesystem.exists(self.path / key)
             if is_file and not any(in_use(catalog, key) for catalog in catalogs):
                 files.unlink(self.path / key)
         objects = ObjectFiles(self.path)
         unused_digests = (
             [digest for digest, _ in previous_catalog.objects.list_unreferenced()]
             if previous_catalog
-            else [path.stem for path in self.path.glob(f"{layout.OBJECTS}/*/*")]
+            else [path.stem for path in filesystem.entries(self.path, f"{layout.OBJECTS}/*/*")]
         )
         for digest in unused_digests:
-            if not source.objects.count_begun(digest) and objects.location(digest).exists():
+            if not source.objects.count_begun(digest) and filesystem.exists(objects.location(digest)):
                 objects.remove(digest)
 
     def has_file(self, key: str, file: DataFile) -> bool:
@@ -150,13 +152,15 @@ class BackupTarget:
         contents are read only if the user asked for a check. A damaged copy is added to `damaged_keys`.
         """
         path = self.path / key
-        if not path.is_file():
+        if not filesystem.is_file(path):
             return False
-        with contextlib.suppress(DamagedSegment, OSError):
+        try:
             if path.stat().st_size == file.length:
                 for _ in _verified_chunks(file._replace(source=path)) if self._verifies_files else ():
                     pass
                 return True
+        except (DamagedSegment, OSError) as error:
+            raise_unless_damage(error)
         self.damaged_keys.add(key)
         return False
 
@@ -231,7 +235,7 @@ class BackupTarget:
         files.sync_dir(self.path)
 
     def _check_closed(self, name: str) -> None:
-        if (self.path / f"{name}-wal").exists():  # closing ignores a failed checkpoint
+        if filesystem.exists(self.path / f"{name}-wal"):  # closing ignores a failed checkpoint
             raise StoreError(f"cannot write the catalog to {self.path}{files.FULL_DISK_ADVICE}", path=str(self.path))
 
     def finish(self, contents: BackupContents, obsolete_keys: list[str]) -> None:
@@ -249,12 +253,12 @@ class BackupTarget:
             for directory in layout.topic_directories(self.path):
                 if catalog.topic_by_id(directory.name) is None:
                     with contextlib.suppress(OSError):  # it has unknown files
-                        for path in (*layout.entries(directory), directory):
+                        for path in (*filesystem.entries(directory), directory):
                             files.remove_dir(path)
         self._check_closed(layout.CATALOG)
         shutil.copyfile(self.path / layout.CATALOG, self.path / layout.BACKUP_TEMPORARY)
         layout.sync_file(self.path / layout.BACKUP_TEMPORARY)
-        for journal in self.path.glob(f"{layout.BACKUP}-*"):
+        for journal in filesystem.entries(self.path, f"{layout.BACKUP}-*"):
             files.unlink(journal)
         files.replace(self.path / layout.BACKUP_TEMPORARY, self.path / layout.BACKUP)
 
@@ -264,7 +268,7 @@ class BackupTarget:
         self._write_if_changed(layout.IDENTITY, layout.to_json(identity))
 
     def _mirror_tokens(self) -> None:
-        if (path := self._source / layout.TOKENS).exists():
+        if filesystem.exists(path := self._source / layout.TOKENS):
             mode = stat.S_IMODE(path.stat().st_mode)
             if mode & (stat.S_IXUSR | stat.S_IWOTH):  # made up by a file system that has no permissions
                 mode = 0o600
@@ -273,7 +277,7 @@ class BackupTarget:
             files.unlink(self.path / layout.TOKENS)
 
     def _write_if_changed(self, key: str, data: bytes, mode: int | None = None) -> None:
-        if not (path := self.path / key).exists() or files.read(path) != data:
+        if not filesystem.exists(path := self.path / key) or files.read(path) != data:
             try:
                 files.write_small(path, data, mode)
             except OSError as error:

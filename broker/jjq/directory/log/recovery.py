@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pyarrow as pa
 
+from jjq.base import filesystem
 from jjq.base.checks import counted
 from jjq.base.clock import format_iso, now_us
 from jjq.catalog.rows import PartitionRow
@@ -41,8 +42,8 @@ def survey(directory: Path, row: PartitionRow, schema: pa.Schema, topic: bytes, 
     assert row.active is not None
     path, index_path = stream_paths(directory, row.active)
     with files.translate_errors("recover", path):
-        index_bytes = files.read(index_path) if index_path.exists() else b""
-        if not path.exists():
+        index_bytes = files.read(index_path) if filesystem.exists(index_path) else b""
+        if not filesystem.exists(path):
             raise missing_active_error(path, row.end_offset)
         entries, stop_reason = scan_messages(path, schema, topic, partition)
     index = fmt.valid_prefix(index_bytes)
@@ -103,7 +104,9 @@ def copy_intact(
     # Every attempt uses the same file name, so that it replaces the copy left by an interrupted attempt.
     name = uuid.uuid5(uuid.UUID(row.active), "recovered").hex
     path, index_path = stream_paths(directory, name)
-    if path.exists() and any(entry.end > file_survey.end for entry in scan_messages(path, schema, topic, partition)[0]):
+    if filesystem.exists(path) and any(
+        entry.end > file_survey.end for entry in scan_messages(path, schema, topic, partition)[0]
+    ):
         # The earlier copy has been appended to, so the catalog is outdated. Keep that file for repair.
         name = uuid.uuid4().hex
     else:

@@ -13,6 +13,7 @@ import uuid
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
+from jjq.base import filesystem
 from jjq.base.blocking import before_blocking
 from jjq.base.clock import now_us
 from jjq.catalog.base import Catalog
@@ -321,7 +322,7 @@ class Partition:
     def _check_lock_at_path(self) -> None:
         """Raise StoreError if the directory was replaced, since other processes would lock a different file."""
         path = self.directory / "lock"
-        if self._lock_fd >= 0 and path.exists() and not files.is_named(files.identity(self._lock_fd), path):
+        if self._lock_fd >= 0 and filesystem.exists(path) and not files.is_named(files.identity(self._lock_fd), path):
             raise StoreError(
                 f"{self.directory} was replaced while it was open, so nothing can be appended; open the store again",
                 operation="append to",

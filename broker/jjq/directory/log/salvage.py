@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pyarrow as pa
 
-from jjq.base.shortages import raise_if_shortage
+from jjq.base.error_causes import raise_unless_damage
 from jjq.directory.log.recovery import message_at
 from jjq.format import codec as fmt
 from jjq.format import flatbuffers
@@ -132,7 +132,7 @@ class DamagedFile:
             batch = self.read(message, schema)
             return batch.num_rows == message.rows and find_damage(batch) is None
         except (pa.ArrowException, OSError) as error:
-            raise_if_shortage(error)
+            raise_unless_damage(error)
             return False
 
     def fits_stream(self, schema: pa.Schema) -> bool:

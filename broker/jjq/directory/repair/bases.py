@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pyarrow as pa
 
+from jjq.base import filesystem
 from jjq.base.clock import now_us
 from jjq.catalog.base import Catalog
 from jjq.catalog.snapshot_rows import add_snapshots
@@ -37,7 +38,7 @@ def find_base_snapshot(
             snapshot for snapshot in catalog.snapshots.base_snapshots(topic.row.id) if snapshot.partition == partition
         )
         snapshots += [
-            snapshot for snapshot in catalog_snapshots if (directory / layout.data_name(snapshot.file)).exists()
+            snapshot for snapshot in catalog_snapshots if filesystem.exists(directory / layout.data_name(snapshot.file))
         ]
     usable_snapshots = (
         snapshot
@@ -58,7 +59,7 @@ def restore_base_snapshot(catalog: Catalog, snapshot: TableSnapshot) -> None:
 
 
 def intact_batches(files: PartitionFiles, snapshot: TableSnapshot) -> Iterator[pa.RecordBatch]:
-    if (path := files.path(snapshot.file)).exists():
+    if filesystem.exists(path := files.path(snapshot.file)):
         file = DamagedFile(path)
         schema = files.metadata.physical_schema(snapshot.file.schema_version)
         yield from (file.read(message, schema) for message in file.sealed_messages(schema, 0, snapshot.rows, 0))

@@ -11,7 +11,7 @@ from uuid import uuid4
 
 import pyarrow as pa
 
-from jjq.base.shortages import raise_if_shortage
+from jjq.base.error_causes import raise_unless_damage
 from jjq.columns.schema import SYSTEM_COLUMNS, SYSTEM_FIELDS, physical_schema_of
 from jjq.directory import layout
 from jjq.directory.log.salvage import DamagedFile, consecutive_runs, read_index
@@ -207,7 +207,7 @@ def schema_of(path: Path) -> pa.Schema | None:
                 file.seek(8)
             schema = pa.ipc.read_schema(file)
     except (OSError, pa.ArrowException) as error:
-        raise_if_shortage(error)
+        raise_unless_damage(error)
         return None
     if len(schema) <= SYSTEM_COLUMNS or tuple(schema)[:SYSTEM_COLUMNS] != SYSTEM_FIELDS:
         return None

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pyarrow as pa
 
+from jjq.base import filesystem
 from jjq.catalog.base import Catalog
 from jjq.catalog.consistency import partition_problems
 from jjq.catalog.statements import migrations
@@ -76,7 +77,7 @@ def _find_contradiction(root: Path, catalog: Catalog) -> str | None:
             if row.active is not None:
                 file_names.append(f"{row.active}{layout.STREAM}")
             for name in file_names:
-                if not (directory / name).exists():
+                if not filesystem.exists(directory / name):
                     return f"{directory / name} is missing"
             if any(segment.schema_version not in schemas for segment in segments):
                 return f"it lacks a schema of topic {topic.name!r}"
@@ -86,11 +87,11 @@ def _find_contradiction(root: Path, catalog: Catalog) -> str | None:
 def open_backup(root: Path) -> Catalog | None:
     """Opens and migrates a copy of the catalog backup. Returns None if the backup is missing or damaged."""
     path = root / layout.BACKUP
-    if not path.exists():
+    if not filesystem.exists(path):
         return None
     copy = root / f"{layout.REBUILT}-backup"
     shutil.copyfile(path, copy)
-    if (journal := Path(f"{path}{layout.JOURNAL}")).is_file():  # SQLite then rolls an interrupted update back
+    if filesystem.is_file(journal := Path(f"{path}{layout.JOURNAL}")):  # SQLite then rolls an interrupted update back
         shutil.copyfile(journal, f"{copy}{layout.JOURNAL}")
     driver = SqliteDriver(copy, root / layout.CATALOG_LOCK)
     catalog = Catalog(driver)

@@ -5,6 +5,7 @@ import os
 from pathlib import Path
 from uuid import uuid4
 
+from jjq.base import filesystem
 from jjq.base.clock import format_iso, from_us, now_us
 from jjq.catalog.base import Catalog
 from jjq.directory import layout, provenance, sidecars, topic_file
@@ -47,7 +48,7 @@ class DirectoryRepair:
 
     def prepare(self) -> int:
         """Locks the store exclusively and makes it openable. Returns the lock descriptor, which the caller owns."""
-        if not (self.root / layout.IDENTITY).exists() and not (self.root / layout.TOPICS).is_dir():
+        if not filesystem.exists(self.root / layout.IDENTITY) and not filesystem.is_dir(self.root / layout.TOPICS):
             raise store_not_found(self.root)
         lock = self.root / layout.STORE_LOCK
         # While the lock file has the wrong file type, no process can have the store open, so moving it is safe.
@@ -74,7 +75,7 @@ class DirectoryRepair:
     def quarantine(self, file: Path | str, reason: str) -> None:
         """Durably moves a file, if it exists, to `quarantine/<time of this repair>/<original path>`."""
         path = self.root / file
-        if os.path.lexists(path):
+        if filesystem.exists(path, follow_symlinks=False):
             relative_path = path.relative_to(self.root)
             target = self._quarantine_dir / relative_path
             files.make_dirs(target.parent)
@@ -90,13 +91,13 @@ class DirectoryRepair:
         if body is not None and isinstance(body.get("format"), int) and isinstance(body.get("id"), str):
             raise_format_locked(self.root)
         else:
-            self.quarantine(path, "it cannot be read")
+            self.quarantine(path, "it is damaged")
             layout.write_json(path, new_identity())
             self.report.notes.append(f"{path} was missing or damaged; the store has a new ID")
 
     def _repair_catalog(self) -> None:
         self.report.rebuilt, catalog = assess(self.root)
-        topics_lost = not (self.root / layout.TOPICS).is_dir()
+        topics_lost = not filesystem.is_dir(self.root / layout.TOPICS)
         if topics_lost and catalog is None:
             self.report.gone.append(
                 f"{self.root / layout.TOPICS} was missing, with an unknown number of topics and records"
@@ -182,7 +183,7 @@ class DirectoryRepair:
             carry_over_dead_uploads(older_catalog, catalog)
 
     def _remove_temporary_catalogs(self) -> None:
-        for path in sorted(self.root.glob(f"{layout.REBUILT}*")):
+        for path in filesystem.entries(self.root, f"{layout.REBUILT}*"):
             files.unlink(path)
 
     def _consumer_warning(self, backup: Catalog | None) -> str:
@@ -197,7 +198,7 @@ class DirectoryRepair:
     def restore_partition(self, topic: TopicRow, partition: int) -> None:
         """Recreates a missing partition directory, so that appends work again."""
         directory = self.root / layout.partition_key(topic.id, partition)
-        if not directory.is_dir():
+        if not filesystem.is_dir(directory):
             files.make_dirs(directory)
             self.report.notes.append(f"{directory} of topic {topic.name!r} was missing")
 
@@ -227,6 +228,6 @@ class DirectoryRepair:
 def _is_remnant(path: Path) -> bool:
     """Whether a file is an index without its stream file, or the sidecar of a damaged or missing sealed file."""
     if path.suffix == layout.INDEX:
-        return not path.with_suffix(layout.STREAM).exists()
+        return not filesystem.exists(path.with_suffix(layout.STREAM))
     sidecar = sidecars.read_sidecar(layout.read_json(path)) if path.suffix == layout.JSON else None
     return sidecar is not None and not is_intact(path.parent, sidecar.segment)

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pyarrow as pa
 
+from jjq.base import filesystem
 from jjq.base.clock import now_us
 from jjq.catalog.base import Catalog
 from jjq.catalog.rows import PartitionRow
@@ -112,7 +113,7 @@ class CatalogRebuild:
         for catalog in self._trusted_catalogs:
             for row in catalog.topics():
                 directory = self._root / layout.topic_key(row.id)
-                is_missing = row.id not in self._topics and not directory.is_dir()
+                is_missing = row.id not in self._topics and not filesystem.is_dir(directory)
                 if is_missing and (topic := self._recover_topic(directory, None)):
                     self._report.notes.append(f"the directory of topic {row.name!r} was missing: {directory}")
                     self._topics[topic.row.id] = topic
@@ -207,7 +208,7 @@ class CatalogRebuild:
                 )
             elif path.suffix == layout.STREAM:
                 candidate = stream_candidate(directory, path.stem, topic, partition)
-            elif path.suffix == layout.INDEX and not path.with_suffix(layout.STREAM).exists():
+            elif path.suffix == layout.INDEX and not filesystem.exists(path.with_suffix(layout.STREAM)):
                 candidate = index_candidate(path, topic)
             if candidate is not None:
                 candidates.append(candidate)
@@ -233,7 +234,7 @@ class CatalogRebuild:
                 _add_schema(topic, schema)
         elif not topic.has_inferred_schemas and segment.schema_version in topic.schemas:
             return segment
-        version = schema_version(DamagedFile(path), topic.schemas, sealed=True) if path.exists() else None
+        version = schema_version(DamagedFile(path), topic.schemas, sealed=True) if filesystem.exists(path) else None
         return replace(segment, schema_version=topic.row.schema_version if version is None else version)
 
     def _exists(self, directory: Path, segment: Segment) -> bool:
@@ -417,7 +418,7 @@ class CatalogRebuild:
                 continue
             seen_ids.add(file_id)
             file_exists = any(
-                (self._directory(partition_id) / name).exists() for name in layout.file_names(file_id, "arrows")
+                filesystem.exists(self._directory(partition_id) / name) for name in layout.file_names(file_id, "arrows")
             )
             if not file_exists and not self._was_salvaged(partition_id, file_id):
                 is_lost = catalog in self._trusted_catalogs and end <= row.end_offset
@@ -429,7 +430,9 @@ class CatalogRebuild:
     def _was_salvaged(self, partition_id: PartitionId, file_id: str) -> bool:
         """Whether an earlier repair salvaged this file and reported its losses."""
         return any(
-            self._root.glob(f"{layout.QUARANTINE}/*/{layout.partition_key(*partition_id)}/{file_id}{layout.STREAM}")
+            filesystem.entries(
+                self._root, f"{layout.QUARANTINE}/*/{layout.partition_key(*partition_id)}/{file_id}{layout.STREAM}"
+            )
         )
 
     def _record_last_append(
@@ -468,7 +471,7 @@ class CatalogRebuild:
             for uuid in sorted(obsolete_ids - used_ids)
             for suffix in layout.SUFFIXES
         ]
-        self._garbage += [key for key in keys if (self._root / key).exists()]
+        self._garbage += [key for key in keys if filesystem.exists(self._root / key)]
 
     # Writers and subscribers
 
@@ -544,7 +547,7 @@ def _add_schema(topic: RecoveredTopic, schema: pa.Schema) -> None:
 def is_intact(directory: Path, segment: Segment) -> bool:
     """Whether a sealed file exists and matches its row's length and checksum."""
     path = directory / layout.data_name(segment)
-    return path.exists() and file_crc(path) == (segment.length, segment.crc)
+    return filesystem.exists(path) and file_crc(path) == (segment.length, segment.crc)
 
 
 def _has_partition(catalog: Catalog, partition_id: PartitionId) -> bool:

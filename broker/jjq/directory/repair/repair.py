@@ -10,7 +10,7 @@ from itertools import takewhile
 
 from jjq.base.checks import counted
 from jjq.base.clock import now_us
-from jjq.base.shortages import raise_if_shortage
+from jjq.base.error_causes import raise_unless_damage
 from jjq.catalog.garbage import partition_key, segment_keys
 from jjq.directory import provenance
 from jjq.directory.archive.duplicates import Duplicates, TopicSegment
@@ -113,7 +113,7 @@ class SegmentRepair:
             self._bucket_is_down = True
             self._report.notes.append(f"archived segments were not checked: {error}")
         except (DamagedSegment, OSError) as error:
-            raise_if_shortage(error)
+            raise_unless_damage(error)
             if sum(batch.num_rows for batch in intact_batches(files, snapshot)) < snapshot.rows:
                 self._record_loss(files, snapshot.start, snapshot.end, snapshot.created_at)
             replace_base(self._store, files, snapshot, intact_batches(files, snapshot), self._report)
@@ -134,7 +134,7 @@ class SegmentRepair:
                 self._bucket_is_down = True
                 self._report.notes.append(f"archived segments were not checked: {error}")
             except (DamagedSegment, OSError) as error:
-                raise_if_shortage(error)
+                raise_unless_damage(error)
                 replacements = salvage_closed(files, segment, prefix_max_ts)
                 for gap in (replacement for replacement in replacements if replacement.kind == LOST):
                     self._record_lost_times(files, gap, segment.min_ts, segment.max_ts)
@@ -156,7 +156,7 @@ class SegmentRepair:
         try:
             files.check(segment, self._meter.advance)
         except (DamagedSegment, OSError) as error:
-            raise_if_shortage(error)
+            raise_unless_damage(error)
             duplicates = Duplicates(self._catalog, self._catalog.topics())
             if key := duplicates.find_keys([TopicSegment(files.topic, files.partition, segment)]).get(segment.uuid):
                 with contextlib.suppress(DamagedSegment, FileNotFoundError):
@@ -184,7 +184,7 @@ class SegmentRepair:
             if not files.is_evicted(segment):
                 files.check_local(segment, lambda _: None)
         except (DamagedSegment, OSError) as error:
-            raise_if_shortage(error)
+            raise_unless_damage(error)
             self._directory.quarantine(files.path(segment), f"the cold store has an intact copy: {error}")
             self._catalog.uploads.set_evicted(segment.uuid, True)
 
@@ -197,7 +197,7 @@ class SegmentRepair:
         try:
             end = files.check_active(row, self._meter.advance)
         except (DamagedSegment, OSError) as error:
-            raise_if_shortage(error)
+            raise_unless_damage(error)
             damaged_segment, replacements = salvage_active(files, row, row.active)
             replace_active(self._catalog, row, replacements, self._store.boot_id)
             self._finish_salvage(files, damaged_segment, replacements, error)

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+from jjq.base import filesystem
 from jjq.catalog.meta_keys import Meta
 from jjq.directory import layout, sidecars, topic_file
 from jjq.directory import root as directory
@@ -35,7 +36,9 @@ def restore(url: object, root: Path, progress: Progress | None, adopt: bool) -> 
     It writes the topic files and sidecars, from which repair builds the catalog. The records stay in the bucket. With
     `adopt`, the new store becomes the bucket's owner.
     """
-    if root.exists() and (not root.is_dir() or any(path.name != layout.LOST_AND_FOUND for path in root.iterdir())):
+    if filesystem.exists(root) and (
+        not filesystem.is_dir(root) or any(path.name != layout.LOST_AND_FOUND for path in root.iterdir())
+    ):
         raise InvalidArgument(f"{root} is not an empty directory; restore to a new one")
     settings = _find_store(object_url.check_url(url))
     report = RestoreReport(str(root), adopted=adopt)

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
+from jjq.base import filesystem
 from jjq.catalog.rows import MAX_OFFSET, PartitionRow
 from jjq.directory import layout
 from jjq.directory.log.salvage import DamagedFile, IntactMessage, consecutive_runs, read_index
@@ -23,7 +24,7 @@ from jjq.storage.upkeep import Batches
 def salvage_closed(files: PartitionFiles, segment: Segment, prefix_max_ts: int) -> list[Segment]:
     """Returns the replacements for a closed segment. `prefix_max_ts` is the maximum timestamp before it."""
     path = files.directory / layout.data_name(segment)
-    if not path.exists():
+    if not filesystem.exists(path):
         return _copy_messages(files, segment, None, [], prefix_max_ts)
     file = DamagedFile(path)
     schema = files.metadata.physical_schema(segment.schema_version)
@@ -40,7 +41,7 @@ def salvage_active(files: PartitionFiles, row: PartitionRow, uuid: str) -> tuple
     """Returns the known extent of a damaged active file, and its replacements."""
     path, index_path = stream_paths(files.directory, uuid)
     index = read_index(index_path)
-    file = DamagedFile(path) if path.exists() else None
+    file = DamagedFile(path) if filesystem.exists(path) else None
     messages: list[IntactMessage] = []
     if file is not None:
         high, stop = (

@@ -18,7 +18,7 @@ import pyarrow as pa
 
 from jjq.access.objects import HEADER, ObjectRecord
 from jjq.base.checks import counted
-from jjq.base.shortages import raise_if_shortage
+from jjq.base.error_causes import raise_unless_damage
 from jjq.catalog.continuations import successor
 from jjq.catalog.snapshot_rows import BASE_REFERENCE_FLAG
 from jjq.columns import compute as pc
@@ -246,6 +246,6 @@ def find_problems(context: Context) -> list[tuple[str, str]]:
         except DamagedSegment:
             findings.append((path, "the object does not match its checksum"))
         except StoreError as error:
-            raise_if_shortage(error)
+            raise_unless_damage(error)
             findings.append((path, error.message))
     return findings

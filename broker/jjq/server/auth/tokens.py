@@ -14,6 +14,7 @@ from dataclasses import asdict, dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any
 
+from jjq.base import filesystem
 from jjq.base.checks import MAX_INT, check_int, short_repr
 from jjq.base.clock import now_us
 from jjq.base.patterns import compile_glob
@@ -108,8 +109,10 @@ class TokenFile:
     def signature(self) -> object:
         """Return a value that changes with the file, or None if it is missing."""
         try:
-            status = os.stat(self._name)
-        except FileNotFoundError, NotADirectoryError:
+            status = filesystem.status(self._name)
+        except OSError as error:
+            raise files.to_store_error(error, "read", self.path) from error
+        if status is None:
             return None
         return status.st_ino, status.st_mtime_ns, status.st_size
 

@@ -15,6 +15,7 @@ from typing import Any
 import pyarrow as pa
 lazy from pyarrow.fs import FileSelector
 
+from jjq.base import filesystem
 from jjq.storage.bucket import object_url
 from jjq.storage.bucket.s3_lock import S3_LOCK
 from jjq.system import files
@@ -138,7 +139,7 @@ class ObjectClient:
 
 def _write_local(path: Path, chunks: Iterable[bytes | pa.Buffer], temporary_path: Path) -> None:
     """Write atomically and durably, which pyarrow's local file system does not."""
-    new_directories = [parent for parent in path.parents if not parent.exists()]
+    new_directories = [parent for parent in path.parents if not filesystem.exists(parent)]
     files.make_dirs(path.parent)
     with temporary_path.open("wb") as file:
         file.writelines(chunks)

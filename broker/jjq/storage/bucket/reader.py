@@ -17,7 +17,7 @@ from pathlib import Path
 import pyarrow as pa
 
 from jjq.base.background import BackgroundCall, map_concurrently
-from jjq.base.shortages import USE_TEMPORARY
+from jjq.base.error_causes import USE_TEMPORARY
 from jjq.errors import DamagedSegment
 from jjq.format import codec as fmt
 from jjq.format import flatbuffers, layout

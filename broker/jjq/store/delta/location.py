@@ -13,6 +13,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 import pyarrow as pa
 from deltalake.exceptions import CommitFailedError, DeltaError
 
+from jjq.base import filesystem
 from jjq.base.checks import reject_tilde, short_repr
 from jjq.errors import CommitConflict, InvalidArgument, ObjectStoreUnavailable, StoreError
 from jjq.loading.delta_folder import LOG, LocalFolder, check_path
@@ -66,11 +67,13 @@ class DeltaLocation:
         self.name = str(self.folder or self.uri)
         self.options: dict[str, str] = {}
         check_path(self.folder.resolve().as_posix() if self.folder else unquote(self.uri))
-        if self.folder is None:
-            with self.translate_errors():
+        with self.translate_errors():
+            if self.folder is None:
                 self._translate_url(url)
-        elif self.folder.is_file():
-            raise InvalidArgument(f"{self.name} is a file, and a Delta table needs a folder; choose another location")
+            elif filesystem.is_file(self.folder):
+                raise InvalidArgument(
+                    f"{self.name} is a file, and a Delta table needs a folder; choose another location"
+                )
 
     def _translate_url(self, url: str) -> None:
         """Set `uri` and `options` from the URL of a bucket."""
@@ -130,9 +133,10 @@ class DeltaLocation:
     def enclosing_store(self) -> Path | None:
         """Return the directory of the store that contains this folder, if there is one."""
         if self.folder is not None:
-            for parent in self.folder.resolve().parents:
-                if os.path.isfile(parent / "jjq.json"):
-                    return parent
+            with self.translate_errors():
+                for parent in self.folder.resolve().parents:
+                    if filesystem.is_file(parent / "jjq.json"):
+                        return parent
         return None
 
     def log_entries(self) -> set[str]:
@@ -210,7 +214,7 @@ class DeltaLocation:
         Another engine's vacuum leaves such folders, and their names contain partition values that may have been erased.
         """
         if self.folder:
-            for path in self.folder.glob("*=*"):
+            for path in filesystem.entries(self.folder, "*=*"):
                 with contextlib.suppress(OSError):  # it has files
                     if path.stat().st_mtime < before:
                         path.rmdir()
@@ -218,9 +222,9 @@ class DeltaLocation:
     def unfinished_files(self, before: float) -> Iterator[str]:
         """Yield the local temporary files from before a time. `deltalake` never lists them, so a vacuum leaves them."""
         if self.folder:
-            for path in self.folder.rglob("*#[0-9]*"):
+            for path in filesystem.descendants(self.folder):
                 with contextlib.suppress(FileNotFoundError):
-                    if path.stat().st_mtime < before:
+                    if path.match("*#[0-9]*") and path.stat().st_mtime < before:
                         yield path.relative_to(self.folder).as_posix()
 
 

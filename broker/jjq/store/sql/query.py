@@ -119,7 +119,7 @@ class QueryBinder:
             topic = self._open_topic(name)
         except TopicNotFound, InvalidName, Forbidden:
             may_be_file = len(path) == 1 and "." in name
-            if may_be_file and glob.glob(os.path.expanduser(name), recursive=True):
+            if may_be_file and glob.glob(os.path.expanduser(name), recursive=True):  # best effort
                 return None
             other_spelling = table_names.in_other_case(self._read_offsets, name)
             view = find_view(self._stored_views(), name)

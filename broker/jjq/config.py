@@ -10,7 +10,6 @@ from typing import Any
 from jjq.base.checks import check_bool, check_int, parse_size, short_repr
 from jjq.base.clock import format_duration, parse_duration
 from jjq.base.delta_properties import CHANGE_FEED_PROPERTY, FILES_PROPERTY, parse_interval_us
-from jjq.base.pickling import loads_older_pickles
 from jjq.base.suggestions import did_you_mean
 from jjq.errors import Hint, InvalidArgument
 from jjq.model import check_name
@@ -33,16 +32,16 @@ REWRITTEN_GRACE_US = 10_000_000  # the same for a local file that maintenance ha
 EMPTIED = "emptied"  # an entry beside a topic's stored settings: the time and end offsets of its last `empty`
 FROM_PUBLISH = "from_publish"  # such an entry of a topic that is ephemeral only because `publish` created it
 HAD_HISTORY = "had_history"  # an entry beside a topic's stored settings
-_TYPES_CHANGED = "upgrade jjq (column types changed): "  # refused by 0.1.0
-_KEYED = "upgrade jjq (keyed topic): "  # refused by 0.1.0 and 0.2.0
-_TABLE = "upgrade jjq (sequence_by or history): "  # refused by 0.1.0 to 0.3.0
+# Formats 1 to 3 store one of these before `sync`. The last is also the `key` of a topic that has bases but no key.
+_TYPES_CHANGED = "upgrade jjq (column types changed): "
+_KEYED = "upgrade jjq (keyed topic): "
+_TABLE = "upgrade jjq (sequence_by or history): "
 _MAPPINGS = ("kafka_settings", "properties")
 _MAX_COMMENT_BYTES = 64 << 10  # every refresh of a topic reads them
 
 type Duration = timedelta | str | int | float | None
 
 
-@loads_older_pickles
 @dataclass(frozen=True, kw_only=True, slots=True)
 class TopicConfig:
     """Settings of a topic. A limit of `None` means unlimited.
@@ -314,21 +313,9 @@ def normalise_settings(settings: Mapping[str, Any], beside: Sequence[str] = ()) 
     return field_values
 
 
-def to_stored_settings(settings: Mapping[str, Any], *, types_changed: bool = False) -> dict[str, Any]:
-    """Return the settings as they are stored, marked so that older releases refuse a topic that they would corrupt.
-
-    Older releases ignore unknown settings, but reject an invalid `sync` and quote it in their error. So the marker is
-    an "upgrade jjq" prefix on `sync`. It also stops older processes that are already running.
-    """
-    prefix = _KEYED if settings.get("key") else _TYPES_CHANGED if types_changed else ""
-    if settings.get("sequence_by"):
-        prefix = _TABLE
-    # HAD_HISTORY makes the marker permanent. A topic without a key gets a dummy key, because the repair of release
-    # 0.3.0 checks the settings of keyed topics only.
-    if has_bases(settings):
-        stand_in = {"key": settings.get("key") or _TABLE, HAD_HISTORY: True}
-        return {**settings, **stand_in, "sync": _TABLE + TopicConfig.from_dict(settings).sync}
-    return {**settings, "sync": prefix + TopicConfig.from_dict(settings).sync} if prefix else dict(settings)
+def to_stored_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings as they are stored. They remember a `history_us`, because its bases outlast it."""
+    return {**settings, HAD_HISTORY: True} if has_bases(settings) else dict(settings)
 
 
 def check_keyed_retention(name: str, config: TopicConfig, earlier_configs: Iterable[TopicConfig] = ()) -> None:
@@ -380,7 +367,7 @@ def has_snapshots(settings: Mapping[str, Any]) -> bool:
 
 
 def from_stored_settings(stored: Any) -> Any:
-    """The inverse of `to_stored_settings`."""
+    """Return stored settings without the markers that formats 1 to 3 put in `sync` and `key`."""
     if isinstance(stored, dict) and isinstance(stored.get("sync"), str):
         stored = stored | {"key": None} if stored.get("key") == _TABLE else stored
         return stored | {"sync": stored["sync"].removeprefix(_TABLE).removeprefix(_KEYED).removeprefix(_TYPES_CHANGED)}

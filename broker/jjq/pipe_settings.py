@@ -113,25 +113,13 @@ class PipeSettings(Decoding):
     @classmethod
     def from_dict(cls, stored: dict[str, Any]) -> PipeSettings:
         """Loads stored settings, and ignores those of later releases."""
+        # Formats 1 to 3 store these three choices under keys of their own.
         stored = stored | {"on_error": "rescue"} if stored.get("rescue") else stored
         stored = stored | {"format": DEBEZIUM} if stored.get(DEBEZIUM) else stored
         stored = stored | stored.get(PROTOBUF, {})
         if (history := (stored.get("history") or "").strip()).endswith("M"):  # minutes, up to release 0.17.0
             stored["history"] = history.lower()
         return cls(**{field.name: stored[field.name] for field in fields(cls) if field.name in stored})
-
-    def to_dict(self) -> dict[str, Any]:
-        """Returns the settings as they are stored.
-
-        Older releases run no pipes at all if any pipe has an unknown `on_error` or `format`. Newer values of those
-        settings are therefore stored under separate keys, which older releases ignore.
-        """
-        stored = asdict(self) | ({"on_error": None, "rescue": True} if self.on_error == "rescue" else {})
-        if self.format == PROTOBUF:
-            # Older releases cannot read this `schema`, which keeps them from altering the pipe or running it as JSON.
-            protobuf_settings = {name: stored.pop(name) for name in ("format", "schema", "proto", "message")}
-            return stored | {"format": "json", "schema": PROTOBUF, PROTOBUF: protobuf_settings}
-        return stored | ({"format": "json", DEBEZIUM: True} if self.is_mirror else {})
 
     @property
     def is_mirror(self) -> bool:

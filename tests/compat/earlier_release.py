@@ -10,7 +10,7 @@ from pathlib import Path
 
 import jjq
 from jjq.base.urls import is_database_url
-from tests.compat.harness import V0_17, Release, run_cli
+from tests.compat.harness import LATEST, Release, run_cli
 
 FILL = """
 import sys, jjq
@@ -110,9 +110,9 @@ def run_reading_commands(location: Path | str, directory: Path) -> None:
         assert result.code == 0, (command, result)
 
 
-def assert_release_continues(location: Path | str) -> None:
-    """Checks that 0.17.0 can still read, write and maintain a store that `FILL` wrote."""
-    with open_in(V0_17, location) as (_, evaluate):
+def assert_release_continues(location: Path | str, release: Release = LATEST) -> None:
+    """Checks that a release can still read, write and maintain a store that `FILL` wrote."""
+    with open_in(release, location) as (_, evaluate):
         assert evaluate("store.topic('log').push(b'c').offset") == "2"
         assert evaluate("store.topic('users').versions()[0].operation") == "push"
         assert evaluate("store.maintain().errors + store.verify().problems") == "[]"

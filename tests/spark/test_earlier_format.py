@@ -21,4 +21,4 @@ def test_release_continues_after_streams_that_write_elsewhere(spark, tmp_path):
     with pytest.raises(StreamingQueryException):
         run("failed", lambda batch, _: 1 / 0)
     assert counts == [2]
-    assert_release_continues(path)
+    assert_release_continues(path, V0_17)

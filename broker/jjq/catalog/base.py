@@ -370,12 +370,10 @@ class Catalog:
         the rows of new partitions.
         """
         with self.driver.write(durable=True) as tx:
-            if not (rows := tx.rows("topic_with_each_schema", id=new_topic.id)):
+            if not (row := tx.row("topic_by_id", id=new_topic.id)):
                 raise self.deleted_error(new_topic.id)
             if also is not None:
                 also(tx)
-            row = rows[0]
-            schemas = [new_topic.schema, *(schema_of_bytes(schema_row[6]) for schema_row in rows)]
             has_new_schema = new_topic.schema_version != row[4]
             if has_new_schema:
                 insert_schema(tx, new_topic.id, new_topic.schema_version, new_topic.schema)
@@ -384,9 +382,7 @@ class Catalog:
                 self._add_partitions(tx, new_topic, range(row[2], new_topic.partitions), boot_id, prefix_max_ts)
                 tx.run("fill_cursors", topic_id=new_topic.id)
                 tx.run("fill_channel_partitions", topic_id=new_topic.id)
-            versions.save_alteration(
-                tx, topic_row(row), new_topic, topic_update(new_topic, schemas), self.driver.now_us()
-            )
+            versions.save_alteration(tx, topic_row(row), new_topic, topic_update(new_topic), self.driver.now_us())
 
     @transaction
     def drop_topic(self, topic_id: str, garbage: Sequence[str], due_at: int) -> None:

@@ -105,10 +105,6 @@ class GroupCatalog:
                 generation = int(tx.rows("group", name=name)[0][0])
             text = json.dumps(membership._asdict() | {"members": [member._asdict() for member in membership.members]})
             values = _renewal_values(name, new_revision, lifetime_s, now) | {"membership": text}
-            # An empty membership is stored only for its kind. It expires at once, so that older releases do not load
-            # it.
-            if not membership.members:
-                values |= {"until": 0, "membership": "" if membership.kind == "classic" else text}
             tx.run("set_group_membership", generation=generation, **values)
         return new_revision, generation
 

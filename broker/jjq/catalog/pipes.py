@@ -2,19 +2,17 @@
 
 import json
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import Any, NamedTuple
 
 from jjq.catalog.meta_keys import Meta
 from jjq.catalog.rows import Driver, Statements, check_current, transaction
-from jjq.pipe_settings import PROTOBUF, PipeSettings
+from jjq.pipe_settings import PipeSettings
 
 BLOCKED = 1
 MAY_SKIP = 2
 REBUILD = "#rebuild:"  # the hidden pipe that rebuilds NAME is called `#rebuild:NAME`
-# Stored instead of `running`, so that version 0.4.0 runs no hidden pipe, 0.5.0 no Debezium pipe, and 0.11.0 no
-# Protobuf pipe.
-_RUNNING_STATES = _REBUILDING, _MIRRORING, _PROTOBUF = "rebuilding", "mirroring", "protobuf"
+_RUNNING_STATES = ("rebuilding", "mirroring", "protobuf")  # formats 1 to 3 store these instead of `running`
 
 
 class PipeRebuild(NamedTuple):
@@ -184,7 +182,7 @@ class PipeCatalog:
             if _read_start_offsets(tx, row["source_id"]) != source_start_offsets:
                 raise PipeConflict
             text = _encode_settings(settings, notes or {}, rebuild)
-            if was_added := bool(tx.run("add_pipe", **row, settings=text, state=_running_state(settings, rebuild))):
+            if was_added := bool(tx.run("add_pipe", **row, settings=text, state="running")):
                 _save_progress(tx, row["id"], start_positions)
             return was_added
 
@@ -193,10 +191,7 @@ class PipeCatalog:
         """Pauses or resumes a pipe, and clears its problem. With `skip`, blocked partitions may skip their record."""
         with self._driver.scoped(pipe.scope).write(durable=True) as tx:
             tx.run(
-                "set_pipe_state",
-                id=pipe.id,
-                state="paused" if paused else _running_state(pipe.settings, pipe.rebuild),
-                problem=None,
+"set_pipe_state", id=pipe.id, state="paused" if paused else "running", problem=None
             )
             blocked_state = MAY_SKIP if skip else BLOCKED if paused else 0
             tx.run("unblock_pipe", id=pipe.id, blocked=blocked_state)
@@ -209,7 +204,6 @@ class PipeCatalog:
         with self._driver.scoped(pipe.scope).write(durable=True) as tx:
             _check_revision(tx, pipe)
             tx.run("set_pipe_settings", id=pipe.id, settings=_encode_settings(settings, notes, pipe.rebuild))
-            tx.run("set_running_state", id=pipe.id, state=_running_state(settings, pipe.rebuild))
 
     @transaction
     def set_target(self, pipe: PipeRow, target_id: str) -> bool:
@@ -239,14 +233,8 @@ class PipeCatalog:
             tx.run("drop_lost_routes")
 
 
-def _running_state(settings: PipeSettings, rebuild: PipeRebuild | None) -> str:
-    if settings.format == PROTOBUF:
-        return _PROTOBUF
-    return _MIRRORING if settings.is_mirror else _REBUILDING if rebuild else "running"
-
-
 def _encode_settings(settings: PipeSettings, notes: Mapping[str, Any], rebuild: PipeRebuild | None) -> str:
-    return json.dumps(settings.to_dict() | {"notes": notes} | ({"rebuild": rebuild} if rebuild else {}))
+    return json.dumps(asdict(settings) | {"notes": notes} | ({"rebuild": rebuild} if rebuild else {}))
 
 
 def check_caught_up(reads: Statements | Driver, hidden_pipe: PipeRow, ignored_partitions: Collection[int]) -> None:
@@ -291,7 +279,6 @@ def adopt_rebuild(
     _leave_positions(tx, pipe_id)  # in case the replaced table is brought back
     if not tx.run("take_over_pipe", **ids, settings=settings, created_at=hidden_pipe.created_at):
         raise PipeConflict
-    tx.run("set_running_state", id=pipe_id, state=_running_state(hidden_pipe.settings, None))
     for table in ("positions", "rescues"):
         _reassign_rows(tx, table, hidden_pipe.id, pipe_id)
     tx.run("drop_meta", key=Meta.LAST_DEAD_OF_PIPE.key(pipe_id))

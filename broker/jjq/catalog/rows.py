@@ -137,7 +137,7 @@ def insert_topic(tx: Statements, topic: TopicRow, schemas: Mapping[int, pa.Schem
         id=topic.id,
         name=topic.name,
         partitions=topic.partitions,
-        config=_stored_config(topic, schemas.values()),
+        config=_stored_config(topic),
         schema_version=topic.schema_version,
         created_at=topic.created_at,
     )
@@ -147,22 +147,17 @@ def insert_topic(tx: Statements, topic: TopicRow, schemas: Mapping[int, pa.Schem
 
 def update_topic(tx: Statements, topic: TopicRow) -> None:
     """Saves a topic's settings, partition count and schema version. New schemas must be inserted first."""
-    schemas = [schema_of_bytes(data) for _, data in tx.rows("topic_schemas", topic_id=topic.id)]
-    tx.run("update_topic", **topic_update(topic, schemas))
+    tx.run("update_topic", **topic_update(topic))
 
 
-def topic_update(topic: TopicRow, schemas: Iterable[pa.Schema | None]) -> dict[str, Any]:
-    """The values of the statement `update_topic`, given all of the topic's schemas."""
-    config = _stored_config(topic, schemas)
+def topic_update(topic: TopicRow) -> dict[str, Any]:
+    """The values of the statement `update_topic`."""
+    config = _stored_config(topic)
     return {"id": topic.id, "config": config, "schema_version": topic.schema_version, "partitions": topic.partitions}
 
 
-def _stored_config(topic: TopicRow, schemas: Iterable[pa.Schema | None]) -> str:
-    types: dict[str, pa.DataType] = {}
-    has_same_types = all(
-        types.setdefault(field.name, field.type) == field.type for schema in schemas for field in schema or ()
-    )
-    return json.dumps(to_stored_settings(topic.config, types_changed=not has_same_types))
+def _stored_config(topic: TopicRow) -> str:
+    return json.dumps(to_stored_settings(topic.config))
 
 
 def insert_schema(tx: Statements, topic_id: str, version: int, schema: pa.Schema | None) -> None:

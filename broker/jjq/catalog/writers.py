@@ -208,7 +208,6 @@ def add_batch(
     """Records a writer's latest batch and forgets old ones."""
     writer_id, batch_id, query_id = writer
     tx.run("set_writer", id=writer_id, query_id=query_id, last_batch=batch_id, updated_at=now)
-    # Older releases read only the first two elements of a range, so they ignore the topic ID.
     stored_ranges = {
         name: {p: (*pair, topic_ids[name]) for p, pair in ranges.items()} for name, ranges in positions.items()
     }

@@ -69,7 +69,7 @@ def upgrade(cli: Invocation, yes: bool) -> None:
     Its first write or `jjq maintain` does the same. Earlier releases then refuse the store; see docs/upgrading.md.
     """
     location = cli.store_path()
-    confirm(yes, "jjq 0.17.0 and earlier will no longer open this store, and this cannot be undone.")
+    confirm(yes, "jjq 0.18.0 and earlier will no longer open this store, and this cannot be undone.")
     old_format, new_format = migration.upgrade(location)
     text = (
         f"the store already has format {new_format}"

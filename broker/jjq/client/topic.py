@@ -25,7 +25,6 @@ from jjq.client.reading import read_ticket
 from jjq.client.row_appends import send_rows
 from jjq.client.session import ClientSession
 from jjq.columns.schema import physical_schema_of
-from jjq.config import from_stored_settings
 from jjq.errors import BrokerUnavailable, Forbidden, JjqError, TopicNotFound
 from jjq.filters.probe import Probe
 from jjq.filters.pruning import decide_from_statistics, intersect, offset_ranges_of
@@ -62,9 +61,7 @@ _TRIM_S = 600.0  # the broker may copy a segment of every partition
 
 
 def unpack_topic(packed: dict[str, Any]) -> TopicRow:
-    return TopicRow(
-        **{**packed, "config": from_stored_settings(packed["config"]), "schema": wire.unpack_schema(packed["schema"])}
-    )
+    return TopicRow(**packed | {"schema": wire.unpack_schema(packed["schema"])})
 
 
 def _group_into_messages(requests: Sequence[tuple[int, Append]], max_bytes: int) -> Iterator[list[tuple[int, Append]]]:

@@ -37,7 +37,7 @@ TOPIC_FILE = "topic.json"
 PARTITION_FILES = ("lock", "waiting")
 CATALOG = "catalog.db"
 CATALOG_FILES = (CATALOG, f"{CATALOG}-wal", f"{CATALOG}-shm")
-RESERVE = f"{CATALOG}-reserve"  # every release accepts a file with this prefix
+RESERVE = f"{CATALOG}-reserve"
 BACKUP = "catalog.backup.db"
 JOURNAL = "-journal"  # beside a database in which a transaction is open or was interrupted
 # The next two files are in a directory that `jjq backup` writes.

@@ -26,7 +26,7 @@ from jjq.storage.bucket import cold
 from jjq.system import files, posix
 from jjq.system.platform import file_system, processes_using
 
-FORMAT = 3  # stores with format 1 or 2 open too, and their first write raises it; see `upgrading`
+FORMAT = 4  # stores with an earlier format open too, and their first write raises it; see `upgrading`
 MIGRATED_FORMAT = 1_000_000  # after `jjq migrate`, so that every version of jjq refuses the directory
 _UPGRADE_S = 5.0  # how long an upgrade waits for other processes to close the store
 _UNFINISHED_BACKUP = "is an unfinished backup or restore; let its `jjq backup` or `jjq restore` finish, or run it again"

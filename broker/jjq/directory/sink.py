@@ -401,7 +401,7 @@ class DirectorySink:
     def persist_snapshots(self, snapshots: Sequence[TableSnapshot]) -> list[TableSnapshot]:
         """Makes snapshot files durable, and gives each base snapshot a sidecar.
 
-        A cache snapshot keeps its writing marker instead, so that older releases recognise the file and may remove it.
+        A cache snapshot keeps its writing marker instead, so that maintenance removes it if the catalog loses its row.
         """
         snapshots_by_path = {
             self.location(snapshot.topic_id, snapshot.partition) / f"{snapshot.uuid}{layout.JSON}": snapshot

@@ -43,6 +43,7 @@ def differs(store: Path, catalog: Catalog, row: TopicRow) -> bool:
     if saved_body is None:
         return True
     saved_body.pop("keeps_offsets", None)  # releases up to 0.17.0 wrote it
+    saved_body["config"] = from_stored_settings(saved_body.get("config"))
     return _without_end_offsets(saved_body) != _without_end_offsets(_build_body(catalog, row, False))
 
 

@@ -1,23 +1,34 @@
 """Raises a directory's format, and keeps the processes of earlier releases out while it does.
 
-Every release holds a shared lock on `store.lock` while it has the store open, and reads the format after taking it.
-The format is therefore raised under that lock, held exclusively: no earlier release has the store open then, and none
-can open it afterwards.
+Every process holds a shared lock while it has the store open, and reads the format after taking it. The format is
+raised while no earlier release holds such a lock, and `store.lock` is held exclusively meanwhile, so that none can open
+the store. Afterwards they refuse its format.
 
-The processes of this release must not block each other's first write. One that opens a store with an earlier format
-therefore holds its shared lock on the `topics` directory instead, which even a read-only store has. `settings_lock`
-orders that exchange and the upgrade, so an upgrade that finds `store.lock` taken has found an earlier release.
+The processes of one release must not block each other's first write. One that opens a store with an earlier format than
+its own therefore exchanges its lock on `store.lock` for one on a directory, which even a read-only store has. It keeps
+that lock until it closes the store, whatever the format is by then.
+
+    Process                                     Holds
+    any release, on its own format              store.lock
+    a release of format 3, on format 1 or 2     topics/
+    this release, on format 1, 2 or 3           links/
+
+`settings_lock` orders that exchange and the upgrade, so an upgrade that finds `store.lock` or `topics` taken has found
+an earlier release. The next format needs another directory, and must add `links` to `_EARLIER_USER_LOCKS`.
 """
 
 import contextlib
 import errno
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from jjq.base import filesystem
 from jjq.directory import layout, root
 from jjq.errors import StoreError, StoreFormat
 from jjq.system import files
+
+_USER_LOCK = layout.MANIFESTS
+_EARLIER_USER_LOCKS = (layout.TOPICS,)
 
 
 class DirectoryUpgrade:
@@ -43,13 +54,12 @@ class DirectoryUpgrade:
                 self._lock_and_raise()
 
     def _lock_and_raise(self) -> None:
-        lock_path = self._path / layout.STORE_LOCK
-        fd = files.open_lock(lock_path)
+        fd = files.open_lock(self._path / layout.STORE_LOCK)
         try:
-            if not files.lock(fd, wait=False):
+            if users := _lock_store(self._path, fd, _EARLIER_USER_LOCKS):
                 raise StoreFormat(
-                    f"{self._path} is open in an earlier release of jjq, in {root.describe_users(lock_path)}, so this "
-                    f"one cannot raise it to format {root.FORMAT} and write to it; stop or upgrade that program first"
+                    f"{self._path} is open in an earlier release of jjq, in {users}, so this one "
+                    f"cannot raise it to format {root.FORMAT} and write to it; stop or upgrade that program first"
                 )
             raise_format_locked(self._path)
         finally:
@@ -77,7 +87,9 @@ def take_user_lock(path: Path, read_only: bool) -> tuple[Path, int]:
         if not _has_earlier_format(path):
             return lock_path, fd
         try:
-            return path / layout.TOPICS, lock_shared(path / layout.TOPICS, read_only)
+            if not read_only:
+                files.make_dirs(path / _USER_LOCK)  # it is often empty, so a copy may lack it
+            return path / _USER_LOCK, lock_shared(path / _USER_LOCK, read_only)
         finally:
             _release(fd)
 
@@ -91,7 +103,7 @@ def _has_earlier_format(path: Path) -> bool:
 
 def lock_shared(lock_path: Path, read_only: bool) -> int:
     """Opens and locks one of the paths of `take_user_lock`. Returns the descriptor, or -1."""
-    read_only = read_only or lock_path.name == layout.TOPICS  # a directory cannot be opened for writing
+    read_only = read_only or lock_path.name == _USER_LOCK  # a directory cannot be opened for writing
     try:
         fd = files.open_lock(lock_path, read_only)
     except FileNotFoundError:
@@ -108,15 +120,26 @@ def lock_shared(lock_path: Path, read_only: bool) -> int:
 
 def lock_alone(path: Path, lock_fd: int) -> str | None:
     """Takes `store.lock` exclusively. If other processes have the store open, returns a description of them."""
+    return _lock_store(path, lock_fd, (*_EARLIER_USER_LOCKS, _USER_LOCK))
+
+
+def _lock_store(path: Path, lock_fd: int, directory_names: Sequence[str]) -> str | None:
+    """Takes `store.lock` exclusively. Describes the processes, if any, that hold it or one of the directories."""
     if not files.lock(lock_fd, wait=False):
         return root.describe_users(path / layout.STORE_LOCK)
-    topics_path = path / layout.TOPICS
-    if not filesystem.is_dir(topics_path):
+    # One check is enough, because a process needs `store.lock` to take a directory's lock.
+    for name in directory_names:
+        if users := _describe_holders(path / name):
+            return users
+    return None
+
+
+def _describe_holders(directory: Path) -> str | None:
+    if not filesystem.is_dir(directory):
         return None
-    # One check is enough, because a process needs `store.lock` to take this lock.
-    fd = files.open_lock(topics_path, read_only=True)
+    fd = files.open_lock(directory, read_only=True)
     try:
-        return None if files.lock(fd, wait=False) else root.describe_users(topics_path)
+        return None if files.lock(fd, wait=False) else root.describe_users(directory)
     except OSError as error:
         # A backup's network share may refuse to lock a directory exclusively. Only readers can have it open there.
         if error.errno != errno.EBADF:

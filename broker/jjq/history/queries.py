@@ -95,7 +95,7 @@ class QueryRecord:
 
     @property
     def has_unknown_partitioning(self) -> bool:
-        """Whether the table may lack the sink's partitionBy. Release 0.16.0 relies on this alone."""
+        """Whether the table may lack the sink's partitionBy."""
         return self.is_sink and not self.is_to_table and not self.knows_partitioning
 
     @property

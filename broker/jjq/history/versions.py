@@ -6,7 +6,6 @@ from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
 from jjq.base.checks import check_int, short_repr
-from jjq.base.pickling import loads_older_pickles
 from jjq.errors import InvalidArgument
 
 LOAD = "load"  # an overwrite of a topic without a key that only appended
@@ -108,7 +107,6 @@ def check_statement_id(statement_id: object) -> None:
         raise InvalidArgument(f"a statement's ID is 32 hexadecimal digits, not {short_repr(statement_id)}")
 
 
-@loads_older_pickles
 @dataclass(frozen=True, slots=True)
 class Version:
     """A state of a table: the topic `topic_id` up to `places`, which has each partition's end offset and lineage.

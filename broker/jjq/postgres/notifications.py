@@ -1,7 +1,6 @@
 """Wakes waiting readers through LISTEN and NOTIFY. Readers also poll, so a lost notification only delays them.
 
-A payload is `SENDER SUBJECT`, or `SENDER:PARTITIONS TOPIC_ID` after appends. Releases before 0.8.0 take the partitions
-for a part of the sender's ID, and so check the whole topic.
+A payload is `SENDER SUBJECT`, or `SENDER:PARTITIONS TOPIC_ID` after appends.
 """
 
 import contextlib

@@ -6,7 +6,7 @@ from importlib import resources
 
 from jjq.catalog.statements import QUERIES, additions, load_queries, load_scripts, migrations
 
-FORMAT = 3  # stores with format 1 or 2 open too, and their first write raises it; see `upgrading`
+FORMAT = 4  # stores with an earlier format open too, and their first write raises it; see `upgrading`
 # What later releases add to the tables of format 1, by name. They need no new format, and none changes once released.
 ADDITIONS = {f"catalog/{name}": text for name, text in additions().items()}
 ADDITIONS |= {f"postgres/{name}": text for name, text in load_scripts("jjq.postgres", "additions").items()}

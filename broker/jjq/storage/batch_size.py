@@ -31,11 +31,7 @@ class BatchSize:
         self.bytes = min(max(SEALED_BATCH_BYTES, batch_bytes), config.roll_bytes)  # how much to collect for `cut`
 
     def cut(self, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        for batch in rebatch(batches, self._batch_bytes, self._rows):
-            if self._batch_bytes > SEALED_BATCH_BYTES and len(batch) <= COMPRESSED_ROWS:
-                yield from rebatch([batch], SEALED_BATCH_BYTES)  # older releases cache a batch only if it has more rows
-            else:
-                yield batch
+        return rebatch(batches, self._batch_bytes, self._rows)
 
 
 def estimate_bytes(segment: Segment, start: int, end: int) -> int:

@@ -3,6 +3,8 @@
 An flock lasts as long as any process has the descriptor open, and the limit on open files applies per process. So
 when a set grows too large, an idle child process inherits its descriptors and this process closes them. The child
 exits when its standard input closes, which frees the locks even if this process is killed.
+
+`docs/decisions/0134-no-topic-lock.md` says why one lock for a whole topic would not do.
 """
 
 import errno

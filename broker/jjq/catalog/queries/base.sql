@@ -17,11 +17,6 @@ FROM topics t JOIN topic_schemas s ON s.topic_id = t.id AND s.version = t.schema
 SELECT t.id, t.name, t.partitions, t.config, t.schema_version, t.created_at, s.schema
 FROM topics t JOIN topic_schemas s ON s.topic_id = t.id AND s.version = t.schema_version WHERE t.id = :id
 
--- name: topic_with_each_schema
--- The current schema comes first.
-SELECT t.id, t.name, t.partitions, t.config, t.schema_version, t.created_at, s.schema
-FROM topics t JOIN topic_schemas s ON s.topic_id = t.id WHERE t.id = :id ORDER BY s.version <> t.schema_version
-
 -- name: topics
 SELECT t.id, t.name, t.partitions, t.config, t.schema_version, t.created_at, s.schema
 FROM topics t JOIN topic_schemas s ON s.topic_id = t.id AND s.version = t.schema_version ORDER BY t.name

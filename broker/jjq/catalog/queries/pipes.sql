@@ -18,9 +18,6 @@ ON CONFLICT DO NOTHING
 -- name: set_pipe_state
 UPDATE pipes SET state = :state, problem = :problem, revision = revision + 1 WHERE id = :id
 
--- name: set_running_state
-UPDATE pipes SET state = :state WHERE id = :id AND state NOT IN ('paused', 'stopped')
-
 -- name: set_pipe_settings
 UPDATE pipes SET settings = :settings, revision = revision + 1 WHERE id = :id
 

@@ -2,7 +2,7 @@
 
 A query that resumes a writer continues its numbers. If the writer's last batch is 7, the new query's micro-batch 0 is
 stored as batch 8, which is also the old query's next number. Every backend commits a number only once, so exactly one of
-the two succeeds, and the other can never get past that batch. This needs no lock, and also fences older releases.
+the two succeeds, and the other can never get past that batch. This needs no lock.
 
 A copy of a checkpoint has the original's query ID. If it writes to another table, it gets a writer of its own.
 A query whose writerId has changed repeats its last micro-batch under the former writer, which recognises it.
@@ -63,8 +63,7 @@ def resolve(context: Context, open_topic: OpenTopic, request: CommitRequest) -> 
         last_commit = former_commit
     previous_commit = former_commit or last_commit
 
-    has_resume_writer = run.query.has_resume_writer or bool(run.query.resumed_at)  # older connectors lack the field
-    record = replace(run.query, target_version=target_version, has_resume_writer=has_resume_writer)
+    record = replace(run.query, target_version=target_version)
     is_repeat = (
         last_commit is not None and last_commit.query_id == query_id and micro_batch <= last_commit.last_micro_batch
     )

@@ -12,8 +12,7 @@ from jjq.server.operations.internals import Phase, TransactionRow
 MAX_EPOCH = (1 << 15) - 2  # leaves room for the epoch that fences a producer after a timeout
 NO_PRODUCER = (-1, -1)
 _SEQUENCE_MODULUS = 1 << 31
-# Version 0.10.0 fails on an unknown field of the state. These are therefore stored as the sequences of negative
-# partitions, which it keeps and ignores.
+# Formats 1 to 3 store these fields as the sequences of negative partitions.
 _NAME_LISTS = {"writable": -1, "sources": -2}
 
 Partition = tuple[str, int]
@@ -82,9 +81,9 @@ class Transaction:
             return cls()
         document = json.loads(row.state)
         state = {attribute.name: document[attribute.name] for attribute in fields(cls) if attribute.name in document}
-        # For compatibility with release 0.10.0, lists of names are stored as sequences of negative partitions.
         for name, number in _NAME_LISTS.items():
-            state[name] = tuple(topic for topic, partition, _ in document["sequences"] if partition == number)
+            earlier_names = [topic for topic, partition, _ in document["sequences"] if partition == number]
+            state[name] = tuple(document.get(name, earlier_names))
         for name in ("held", "sequences"):
             state[name] = {(topic, partition): count for topic, partition, count in state[name] if partition >= 0}
         state.update(phase=row.phase, previous=tuple(state["previous"]))
@@ -102,8 +101,6 @@ class Transaction:
     def to_row(self, row: TransactionRow) -> TransactionRow:
         counts = {name: [(*key, count) for key, count in vars(self)[name].items()] for name in ("held", "sequences")}
         state = vars(self) | counts
-        for name, number in _NAME_LISTS.items():
-            state["sequences"] += [(topic, number, 0) for topic in state.pop(name)]
         del state["is_fenced"]
         due_at = self.began_at + self.timeout_us
         return row._replace(phase=self.phase, began_at=self.began_at, due_at=due_at, state=json.dumps(state))

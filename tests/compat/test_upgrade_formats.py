@@ -6,8 +6,8 @@ import json
 import queue
 import shutil
 import sqlite3
-from dataclasses import replace
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 
 import pyarrow as pa
 import pytest
@@ -239,7 +239,9 @@ def test_copy_without_its_empty_directories_is_locked_too(path):
 
 
 @pytest.mark.parametrize(
-    "release", [V0_18, V0_17, *(pytest.param(each, marks=pytest.mark.exhaustive) for each in EARLIER_RELEASES[:-2])], ids=str
+    "release",
+    [V0_18, V0_17, *(pytest.param(each, marks=pytest.mark.exhaustive) for each in EARLIER_RELEASES[:-2])],
+    ids=str,
 )
 def test_release_refuses_the_raised_store_and_changes_nothing(path, release):
     assert migration.upgrade(path) == (3, 4)
@@ -281,7 +283,11 @@ def test_release_refuses_a_new_backup_and_cold_store(path, tmp_path):
         store.set_cold_store(bucket)
         store.maintain()
     before = files_of(tmp_path / "backup"), files_of(tmp_path / "bucket")
-    calls = [f"restore_backup({backup!r}, {new!r})", f"backup({str(original)!r}, {backup!r})", f"restore({bucket!r}, {new!r})"]
+    calls = [
+        f"restore_backup({backup!r}, {new!r})",
+        f"backup({str(original)!r}, {backup!r})",
+        f"restore({bucket!r}, {new!r})",
+    ]
     assert refusal_of(V0_18, *(f"import_module('jjq.recovery').{call}" for call in calls)) == ["store_format"] * 3
     assert (files_of(tmp_path / "backup"), files_of(tmp_path / "bucket")) == before
     assert not (tmp_path / "new" / "jjq.json").exists()
@@ -402,7 +408,11 @@ def test_disguised_topic_settings_are_read_and_then_stored_plainly(tmp_path):
 
 @pytest.mark.parametrize(
     ("fixture", "setting", "value"),
-    [("lake_store", "format", "protobuf"), ("mirrored_store", "format", "debezium"), ("corrected_store", "on_error", "rescue")],
+    [
+        ("lake_store", "format", "protobuf"),
+        ("mirrored_store", "format", "debezium"),
+        ("corrected_store", "on_error", "rescue"),
+    ],
 )
 def test_disguised_pipe_is_read_and_then_stored_plainly(tmp_path, fixture, setting, value):
     (identity,) = V0_18.unpack(fixture, tmp_path).rglob("jjq.json")

@@ -27,7 +27,9 @@ pytestmark = pytest.mark.slow
 # A fixture of each earlier format, with that format. The others run only with --all.
 IN_CI = {(V0_3, "keyed_shared_store"): 1, (V0_17, "packed_store"): 2, (V0_18, "table_shared_store"): 3}
 FIXTURES = [
-    pytest.param(release, name, id=f"{release}-{name}", marks=() if (release, name) in IN_CI else pytest.mark.exhaustive)
+    pytest.param(
+        release, name, id=f"{release}-{name}", marks=() if (release, name) in IN_CI else pytest.mark.exhaustive
+    )
     for release in RELEASES
     if release <= V0_18  # the last one with an earlier format
     for name in sorted(path.name.removesuffix(".tar.xz") for path in release.recorded.glob("*.tar.xz"))
@@ -63,7 +65,9 @@ def test_first_write_raises_the_format_and_fences_the_release(database, tmp_path
             "overwrite_topic('expiring', [b'e'])",
         ):
             assert evaluate(f"store.{write}") == "store_format"
-        assert evaluate("store.context.coordinator.maintenance_lock().__enter__()") == lock_result  # so it deletes nothing
+        assert (
+            evaluate("store.context.coordinator.maintenance_lock().__enter__()") == lock_result
+        )  # so it deletes nothing
         report = store.maintain()
         assert (report.errors, report.busy) == ([], False)
         assert values(store.topic("log")) == [b"a", b"b", b"c", b"d"]

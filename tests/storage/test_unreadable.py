@@ -295,5 +295,5 @@ def test_repair_succeeds_once_a_file_that_the_disk_has_lost_is_moved_out(templat
         recovery.repair(root)
     assert str(path) in caught.value.message
     path.rename(tmp_path / "lost")
-    recovery.repair(root)
-    assert assert_intact(root).lost == len(ROWS)
+    assert [(loss.start, loss.end) for loss in recovery.repair(root).lost] == [(0, len(ROWS))]
+    assert_intact(root)

@@ -7,6 +7,7 @@ found" means absent, and any other error is raised.
 `tests/project/test_ignored_errors.py` allows the standard forms only on a line with a `# best effort` comment.
 """
 
+import errno
 import fnmatch
 import os
 import stat
@@ -23,6 +24,11 @@ def status(path: str | Path, *, follow_symlinks: bool = True) -> os.stat_result 
         return os.stat(path, follow_symlinks=follow_symlinks)
     except NOT_FOUND:
         return None
+    except OSError as error:
+        if error.errno != errno.ELOOP or not follow_symlinks:
+            raise
+    # A loop of symbolic links exists, but is neither a file nor a directory.
+    return status(path, follow_symlinks=False)
 
 
 def exists(path: str | Path, *, follow_symlinks: bool = True) -> bool:

@@ -190,9 +190,7 @@ class PipeCatalog:
     def set_paused(self, pipe: PipeRow, paused: bool, skip: bool) -> None:
         """Pauses or resumes a pipe, and clears its problem. With `skip`, blocked partitions may skip their record."""
         with self._driver.scoped(pipe.scope).write(durable=True) as tx:
-            tx.run(
-"set_pipe_state", id=pipe.id, state="paused" if paused else "running", problem=None
-            )
+            tx.run("set_pipe_state", id=pipe.id, state="paused" if paused else "running", problem=None)
             blocked_state = MAY_SKIP if skip else BLOCKED if paused else 0
             tx.run("unblock_pipe", id=pipe.id, blocked=blocked_state)
 

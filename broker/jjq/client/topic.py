@@ -61,7 +61,7 @@ _TRIM_S = 600.0  # the broker may copy a segment of every partition
 
 
 def unpack_topic(packed: dict[str, Any]) -> TopicRow:
-    return TopicRow(**packed | {"schema": wire.unpack_schema(packed["schema"])})
+    return TopicRow(**{**packed, "schema": wire.unpack_schema(packed["schema"])})
 
 
 def _group_into_messages(requests: Sequence[tuple[int, Append]], max_bytes: int) -> Iterator[list[tuple[int, Append]]]:

@@ -47,10 +47,8 @@ def format_of(database):
     return int(database.sql("SELECT format FROM jjq.store"))
 
 
-@pytest.mark.parametrize(
-    ("release", "old_format", "lock_result"), [(V0_17, 2, "False"), (V0_18, 3, "store_format")], ids=str
-)
-def test_first_write_raises_the_format_and_fences_the_release(database, tmp_path, release, old_format, lock_result):
+@pytest.mark.parametrize(("release", "old_format"), [(V0_17, 2), (V0_18, 3)], ids=str)
+def test_first_write_raises_the_format_and_fences_the_release(database, tmp_path, release, old_format):
     url = database.url
     release.python("-c", FILL, url, tmp_path / "data")
     with open_in(release, url) as (_, evaluate), jjq.open(url) as store:
@@ -65,9 +63,7 @@ def test_first_write_raises_the_format_and_fences_the_release(database, tmp_path
             "overwrite_topic('expiring', [b'e'])",
         ):
             assert evaluate(f"store.{write}") == "store_format"
-        assert (
-            evaluate("store.context.coordinator.maintenance_lock().__enter__()") == lock_result
-        )  # so it deletes nothing
+        assert evaluate("store.context.coordinator.maintenance_lock().__enter__()") == "False"  # so it deletes nothing
         report = store.maintain()
         assert (report.errors, report.busy) == ([], False)
         assert values(store.topic("log")) == [b"a", b"b", b"c", b"d"]
@@ -138,13 +134,13 @@ def test_killed_upgrade_leaves_the_old_store_or_the_new_format(url, database):
     states = []
     for number in itertools.count(1):
         has_died = dies(lambda: push_until(number), 1 << 62)  # noqa: B023
-        fence_count = int(database.sql("SELECT count(*) FROM jjq.heartbeats WHERE scope = 'maintenance'"))
+        fence_count = int(database.sql("SELECT count(*) FROM jjq.heartbeats WHERE scope LIKE 'maintenance%'"))
         with jjq.open(url, read_only=True) as store:
             states.append((format_of(database), fence_count, len(values(store.topic("log")))))
         if not has_died:
             break
         database.sql("UPDATE jjq.store SET format = 3", "DELETE FROM jjq.heartbeats")
-    assert [state for state, _ in itertools.groupby(states)] == [(3, 0, 2), (4, 1, 2), (4, 1, 3)]
+    assert [state for state, _ in itertools.groupby(states)] == [(3, 0, 2), (4, 2, 2), (4, 2, 3)]
 
 
 def test_migration_and_its_undo_have_the_new_format(database, tmp_path):

@@ -12,6 +12,7 @@ import pytest
 from jjq.engine.maintenance import claims, compactor, scheduler
 from jjq.engine.maintenance.run import Maintenance
 from jjq.engine.write import trimming
+from jjq.postgres import sql
 from jjq.server.run import Broker
 from jjq.server.settings import load
 from tests.support.costs import counting
@@ -200,7 +201,7 @@ def test_work_of_a_killed_process_is_taken_over(shared):
         assert other.stdout.readline() == b"uploaded\n"
         assert outputs(store.maintain(grace_us=0)) == 0
         other.kill()
-    wait_until(lambda: not store.context.coordinator.heartbeats.members("maintenance seal"))
+    wait_until(lambda: not store.context.coordinator.heartbeats.members(f"maintenance seal {sql.FORMAT}"))
     assert (outputs(store.maintain(grace_us=0)), rolled(topic)) == (1, 0)
     assert (values(topic), store.verify().problems) == (VALUES, [])
 

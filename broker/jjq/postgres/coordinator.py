@@ -8,6 +8,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from jjq.base.patterns import compile_glob
 from jjq.catalog.rows import Statements
 from jjq.errors import JjqError
+from jjq.postgres import sql
 from jjq.postgres.driver import PostgresDriver
 from jjq.postgres.heartbeats import Heartbeat, Heartbeats
 from jjq.postgres.notifications import DatabaseListener, Notifications
@@ -83,7 +84,8 @@ class PostgresCoordinator:
             yield bool(claimed_names)
 
     def claim(self, duty: Duty, names: Collection[str]) -> contextlib.AbstractContextManager[set[str]]:
-        return self.heartbeats.claim(f"maintenance {duty}", names)
+        # Each format has its own claims, so that an upgrade can take an earlier format's for good.
+        return self.heartbeats.claim(f"maintenance {duty} {sql.FORMAT}", names)
 
     @contextlib.contextmanager
     def _try_lock(self, scope: str) -> Iterator[bool]:

@@ -1,7 +1,5 @@
 """Backfills as Spark sends them. Each test follows the advice that it gets."""
 
-import os
-import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -9,14 +7,12 @@ from pyspark.sql import functions
 
 from pyspark_jjq import register, register_catalog
 from pyspark_jjq.write.partition_columns import SESSION_MODE
-from tests.compat.harness import ROOT
 from tests.support.cluster import wait_until
 from tests.support.spark_catalog import store, stored
-from tests.support.spark_programs import PROGRAMS, catalog_jar, run, with_connect
 from tests.support.spark_warnings import jjq_warnings
 from tests.support.stream_overwrites import CHECKS, Streams
 
-__all__ = ["catalog_jar", "jjq_warnings", "store"]
+__all__ = ["jjq_warnings", "store"]
 
 
 @pytest.fixture
@@ -33,13 +29,6 @@ def test_overwrites_of_a_streams_table(session, store, tmp_path, jjq_warnings, c
     check(Streams(session, store, tmp_path))
     wait_until(lambda: len(jjq_warnings()) >= CHECKS[check])
     assert len(jjq_warnings()) == CHECKS[check], jjq_warnings()
-
-
-@with_connect
-def test_overwrites_give_the_same_rows_on_connect(tmp_path, catalog_jar):
-    python_path = os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")]))
-    output = run(sys.executable, PROGRAMS / "overwrites_job.py", catalog_jar, where=tmp_path, PYTHONPATH=python_path)
-    assert {check.__name__ for check in CHECKS} <= set(output.split())
 
 
 def test_load_of_a_local_day_is_refused_until_it_has_a_condition(session, store, jjq_warnings):

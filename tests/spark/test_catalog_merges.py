@@ -2,7 +2,6 @@
 
 import contextlib
 import random
-import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -18,9 +17,8 @@ from tests.support.brokers import serving
 from tests.support.cluster import wait_until
 from tests.support.merges import SCHEMA, SETTING, method_in, outcome, random_merge, random_rows, run_merge, with_setting
 from tests.support.spark_catalog import ANN, BOB, CY, UPSERT, plan, store, stored
-from tests.support.spark_programs import PROGRAMS, catalog_jar, last_line, run, with_connect
 
-__all__ = ["catalog_jar", "store"]
+__all__ = ["store"]
 
 pytestmark = pytest.mark.spark
 
@@ -296,15 +294,3 @@ def test_values_that_are_equal_with_other_bytes_match(spark, store, column_type,
     with with_setting(spark, "spark.sql.readSideCharPadding", SPARK >= (4, 1)):  # Spark 4.0 cannot merge with it
         assert run_merge(spark, statement) == "full scan"
     assert stored(store, "t") == []
-
-
-@pytest.mark.sampled(1)
-@pytest.mark.parametrize("mode", ["cluster", pytest.param("connect", marks=with_connect)])
-def test_merges_on_connect_and_with_a_killed_executor(tmp_path, catalog_jar, mode):
-    with jjq.open(tmp_path / "store") as store:
-        users = store.create_topic("users", schema={"id": int, "name": str}, key="id")
-        users.push_table(pa.table({"id": [0, 1, 9], "name": ["a", "b", "c"]}))
-        plans = last_line(run(sys.executable, PROGRAMS / "merge_job.py", mode, store.path, catalog_jar, where=tmp_path))
-        assert list(map(method_in, plans)) == ["filter", "lookup"]
-        assert stored(store) == [(0, "a!!"), (1, "b!!"), (2, "new!"), (9, "c")]
-    assert (tmp_path / "killed").exists() == (mode == "cluster")

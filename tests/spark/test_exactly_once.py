@@ -10,6 +10,7 @@ from typing import Any
 
 import pyarrow as pa
 import pytest
+from pyspark import TaskContext
 from pyspark.errors import StreamingQueryException
 from pyspark.sql import DataFrame, SparkSession
 
@@ -58,7 +59,7 @@ def incoming(spark: SparkSession, store: jjq.Store) -> DataFrame:
 
 
 def run(frame: DataFrame, store: jjq.Store, checkpoint: Path, sink: str = "jjq", **options: Any) -> None:
-    writing = frame.writeStream.format(sink).options(topic="out", **options)
+    writing = frame.writeStream.format(sink).options(**{"topic": "out"} | options)
     writing.option("checkpointLocation", str(checkpoint)).trigger(availableNow=True).start(
         str(store.path)
     ).awaitTermination()
@@ -198,13 +199,32 @@ def test_worker_killed_during_a_task_leaves_nothing_and_its_rows_are_written_onc
     assert_intact(store)
 
 
-@pytest.mark.timeout(600)
+@pytest.fixture
+def _task_retries(spark: SparkSession) -> Iterator[None]:
+    """Let the shared Spark retry tasks, as `local[2,3]` does. It has no setting for that once it runs."""
+    scheduler = spark._jsc.sc().taskScheduler()
+    limit = scheduler.getClass().getDeclaredField("maxTaskFailures")
+    limit.setAccessible(True)
+    old_limit = limit.getInt(scheduler)
+    limit.setInt(scheduler, 3)
+    yield
+    limit.setInt(scheduler, old_limit)
+
+
+@pytest.mark.usefixtures("_task_retries")
 def test_two_attempts_of_a_task_count_once_and_without_staging_twice(
-    store: jjq.Store, checkpoint: Path, large: int
+    spark: SparkSession, store: jjq.Store, tmp_path: Path, large: int
 ) -> None:
+    def fail_at_first(batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        yield from batches
+        if TaskContext.get().attemptNumber() == 0:
+            raise RuntimeError("the first attempt fails when all its rows are written")
+
     store.create_topic("pushed")
-    done = program("retried_task.py", str(store.path), str(checkpoint), "jjq=out", "without_staging=pushed")
-    assert done.returncode == 0, done.stderr
+    frame = spark.readStream.format("jjq").options(topic="in", startingOffsets="earliest").load(str(store.path))
+    failing = frame.select("value").mapInArrow(fail_at_first, "value binary")
+    run(failing, store, tmp_path / "out")
+    run(failing, store, tmp_path / "pushed", "without_staging", topic="pushed")
     assert [each[:5] for each in written(store)] == value(large)
     assert large < len(written(store, "pushed")) < 2 * large
 

@@ -1,6 +1,6 @@
 """As `sitecustomize`, makes each segment a part of its own in jjq's hosts, and lets a task fail after it has staged.
 
-The first task to claim a file in the folder FAULTS has that fault. Each task that succeeds adds a file there.
+The first task to claim a file in the folder `faults` beside it has that fault. Each task that succeeds adds a file there.
 """
 
 import contextlib
@@ -11,9 +11,11 @@ import threading
 import uuid
 from pathlib import Path
 
+FAULTS = Path(__file__).with_name("faults")
+
 
 def has_claimed(fault: str) -> bool:
-    path = Path(os.environ["FAULTS"], fault)
+    path = FAULTS / fault
     with contextlib.suppress(FileNotFoundError):
         return bool(path.rename(path.with_suffix(".claimed")))
     return False
@@ -34,7 +36,7 @@ def patch() -> None:
                 os.kill(executor_id, signal.SIGKILL)  # the parent of this child's host
             if has_claimed("hang"):
                 threading.Event().wait()
-            Path(os.environ["FAULTS"], f"{uuid.uuid4()}.done").touch()
+            (FAULTS / f"{uuid.uuid4()}.done").touch()
         return result
 
     segment_reuse._PART_BYTES = changed_slices._SEARCH_ROWS = 1

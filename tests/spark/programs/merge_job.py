@@ -1,17 +1,16 @@
-"""Runs two MERGEs into `users`, on Spark Connect or on a cluster whose executor dies during the second one's join.
+"""Two MERGEs into `users`, for a shared application."""
 
-Arguments: "connect" or "cluster", the store, and the adapter's jar. Prints the statements' plans as JSON.
-"""
-
-import json
 import os
 import signal
-import sys
 from pathlib import Path
 
-from pyspark.sql import SparkSession
+import pyarrow as pa
 
 from pyspark_jjq import register_catalog
+from tests.support.host_processes import descendants
+from tests.support.merges import method_in
+from tests.support.spark_applications import EXECUTOR, driver_session
+from tests.support.spark_catalog import stored
 
 MERGE = (
     "MERGE INTO jjq.users t USING (SELECT id, 'new' AS name FROM range(3)) s ON t.id = s.id "
@@ -19,41 +18,38 @@ MERGE = (
 )
 
 
-def executed_plans(spark: SparkSession, events: Path) -> list[str]:
-    spark.stop()
-    [event_log] = events.glob("[!.]*")
-    lines = event_log.read_text().splitlines()
-    return [line for line in lines if "SQLExecutionStart" in line and "WriteDelta" in line]
+def write_plans():
+    """Return the plan of each statement of the application that has changed rows."""
+    driver = driver_session()._jsparkSession
+    driver.sparkContext().listenerBus().waitUntilEmpty()
+    executions = driver.sharedState().statusStore().executionsList()
+    plans = [executions.apply(index).physicalPlanDescription() for index in range(executions.size())]
+    return [plan for plan in plans if "WriteDelta" in plan]
 
 
-def main(mode: str, store: str, jar: str) -> None:
+def merge_twice(spark, store):
+    """Return the statements' plans. On a cluster, the executors die during the second one's join."""
     marker = Path(store).with_name("killed")
-    events = Path(store).with_name("events")
-    events.mkdir()
+    executor_ids = descendants(os.getpid(), EXECUTOR)
 
     def exclaim(name):
-        if mode == "cluster" and name == "a!" and not marker.exists():
+        if executor_ids and name == "a!" and not marker.exists():
             marker.touch()
-            executor_id = int(Path(f"/proc/{os.getppid()}/stat").read_text().rpartition(")")[2].split()[1])
-            os.kill(executor_id, signal.SIGKILL)  # the parent of this worker's daemon
+            for executor_id in executor_ids:  # any of them may have the saved source
+                os.kill(executor_id, signal.SIGKILL)
         return f"{name}!"
 
-    settings = {
-        "spark.jars": jar,
-        "spark.ui.enabled": False,
-        "spark.eventLog.enabled": True,
-        "spark.eventLog.dir": str(events),
-    }
-    settings |= {"spark.eventLog.compress": False, "spark.eventLog.rolling.enabled": False}
-    builder = SparkSession.builder.config(map=settings)
-    builder = builder.remote("local[2]") if mode == "connect" else builder.master("local-cluster[1,1,1024]")
-    spark = builder.getOrCreate()
+    earlier_count = len(write_plans())
     register_catalog(spark, path=store)
     spark.udf.register("exclaim", exclaim)
     for _ in range(2):
         spark.sql(MERGE)
-    print(json.dumps(executed_plans(spark, events)))
+    return write_plans()[earlier_count:]
 
 
-if __name__ == "__main__":
-    main(*sys.argv[1:])
+def assert_merges_read_only_their_keys(application, store):
+    users = store.create_topic("users", schema={"id": int, "name": str}, key="id")
+    users.push_table(pa.table({"id": [0, 1, 9], "name": ["a", "b", "c"]}))
+    plans = application.run(merge_twice, store.location)
+    assert list(map(method_in, plans)) == ["filter", "lookup"]
+    assert stored(store) == [(0, "a!!"), (1, "b!!"), (2, "new!"), (9, "c")]

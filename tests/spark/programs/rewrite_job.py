@@ -1,52 +1,60 @@
-"""Runs each statement of a JSON list of [fault, SQL], on Spark Connect or on a cluster with two executors.
+"""Statements that rewrite a table's segments in tasks, for a shared application that has faulty_parts.py."""
 
-Arguments: "connect" or "cluster", the adapter's jar, the catalog's options as JSON, and the list. Prints, for each
-statement, its error class and the number of tasks that rewrote segments. See faulty_parts.py.
-"""
-
-import json
-import os
-import sys
+import shutil
 import threading
-import time
 from pathlib import Path
 
-from pyspark.sql import SparkSession
-
 from pyspark_jjq import register_catalog
+from tests.support.cluster import wait_until
+from tests.support.kept_segments import ROWS, load
 
-FAULTS = Path(os.environ["FAULTS"])
+DAYS = 4
+STATEMENTS = [
+    "DELETE FROM jjq.t WHERE n = 0",
+    "UPDATE jjq.t SET n = -n WHERE n = 1",
+    "MERGE INTO jjq.t t USING (SELECT 2L AS n) s ON t.n = s.n WHEN MATCHED THEN DELETE",
+    "INSERT INTO jjq.t REPLACE WHERE n = 3 SELECT 9, 3",
+]
+EXPECTED = [(day, n) for day in range(DAYS) for n in (-1, *range(4, ROWS))] + [(9, 3)]
 
 
-def cancel_when_hanging(spark: SparkSession) -> None:
-    while not (FAULTS / "hang.claimed").exists():
-        time.sleep(0.05)
-    (FAULTS / "hang.claimed").unlink()
-    spark.interruptAll()
+def install_faults(folder):
+    """Prepare the folder of an application before it starts."""
+    shutil.copy(Path(__file__).with_name("faulty_parts.py"), folder / "sitecustomize.py")
+    (folder / "faults").mkdir()
 
 
-def main(mode: str, jar: str, options: str, steps: str) -> None:
-    settings = {"spark.jars": jar, "spark.ui.enabled": False, "spark.sql.shuffle.partitions": 2}
-    builder = SparkSession.builder.config(map=settings)
-    builder = builder.remote("local[2]") if mode == "connect" else builder.master("local-cluster[2,1,1024]")
-    spark = builder.getOrCreate()
-    register_catalog(spark, **json.loads(options))
+def run_steps(spark, options, steps):
+    """Run each pair of a fault and a statement. Return its error, and the number of tasks that rewrote segments."""
+    faults = Path.cwd() / "faults"
+
+    def cancel_when_hanging():
+        wait_until((faults / "hang.claimed").exists, seconds=300)
+        (faults / "hang.claimed").unlink()
+        spark.interruptAll()
+
+    register_catalog(spark, **options)
     outcomes = []
-    for fault, statement in json.loads(steps):
-        for marker in FAULTS.glob("*.done"):
+    for fault, statement in steps:
+        for marker in faults.glob("*.done"):
             marker.unlink()
         if fault:
-            (FAULTS / fault).touch()
+            (faults / fault).touch()
         if fault == "hang":
-            threading.Thread(target=cancel_when_hanging, args=[spark], daemon=True).start()
+            threading.Thread(target=cancel_when_hanging, daemon=True).start()
         error = None
         try:
             spark.sql(statement)
         except Exception as failure:
             error = str(failure)[:500]
-        outcomes.append([error, len(list(FAULTS.glob("*.done")))])
-    print(json.dumps(outcomes))
+        outcomes.append((error, len(list(faults.glob("*.done")))))
+    return outcomes
 
 
-if __name__ == "__main__":
-    main(*sys.argv[1:])
+def assert_tasks_rewrite(application, store, options):
+    """Run the statements without a fault, and then add a key."""
+    load(store, DAYS)
+    statements = [*STATEMENTS, "ALTER TABLE jjq.t SET TBLPROPERTIES (key 'day,n')"]
+    outcomes = application.run(run_steps, options, [(None, statement) for statement in statements])
+    assert [(error, count >= DAYS - 1) for error, count in outcomes] == [(None, True)] * 5, outcomes
+    assert [(row["day"], row["n"]) for row in store.topic("t").table().to_pylist()] == EXPECTED

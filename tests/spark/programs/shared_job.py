@@ -1,13 +1,13 @@
-"""Copies a topic of a shared store with many tasks, repeating the last micro-batch, and prints what it saw as JSON."""
+"""A copy of a topic of a shared store with many tasks, for a shared application."""
 
-import json
+import contextlib
+import io
 import os
-import sys
 import tempfile
-from pathlib import Path
 
 import pyarrow as pa
-from pyspark.sql import SparkSession
+
+from tests.support.spark_format import session_of
 
 
 def directories(batches):
@@ -15,22 +15,24 @@ def directories(batches):
         yield pa.RecordBatch.from_pydict({"work": [os.getcwd()], "temporary": [tempfile.gettempdir()]})
 
 
-def main(url: str) -> None:
-    spark = SparkSession.builder.getOrCreate()
+def copy_and_repeat(spark, url, checkpoint, adapter):
+    """Repeat the last micro-batch, and return the queries' plans and the directories of the processes."""
+    spark = session_of(spark, adapter)
     options = {"url": url, "topic": "in", "startingOffsets": "earliest", "maxRecordsPerPartition": 10}
     frame = spark.read.format("jjq").load(**options | {"maxRecordsPerPartition": 100})
     seen = frame.select("value").mapInArrow(directories, "work string, temporary string").collect()
     stream = spark.readStream.format("jjq").load(**options).select("value")
-    writer = stream.writeStream.format("jjq").options(url=url, topic="out", checkpointLocation="checkpoint")
+    writer = stream.writeStream.format("jjq").options(url=url, topic="out", checkpointLocation=str(checkpoint))
+    plans = io.StringIO()
     for _ in range(2):
         query = writer.trigger(availableNow=True).start()
         query.awaitTermination()
-        query.explain(extended=True)
-        for commit in Path("checkpoint/commits").iterdir():  # as if the driver had died after the sink's commit
+        with contextlib.redirect_stdout(plans):
+            query.explain(extended=True)
+        for commit in (checkpoint / "commits").iterdir():  # as if the driver had died after the sink's commit
             commit.unlink()
-    print(json.dumps({"executors": sorted(set(seen)), "driver": [os.getcwd(), tempfile.gettempdir()]}))
-    spark.stop()
-
-
-if __name__ == "__main__":
-    main(sys.argv[1])
+    return {
+        "executors": set(map(tuple, seen)),
+        "driver": {os.getcwd(), tempfile.gettempdir()},
+        "plans": plans.getvalue(),
+    }

@@ -1,21 +1,38 @@
-"""Runs the guide's running totals, and can kill itself and its JVM in the second micro-batch of the run.
+"""The guide's running totals. As a program, it kills itself and its JVM in the second micro-batch of the run.
 
-Arguments: the store, the checkpoint, and `before` or `after` (the commit), `never`, or `connect` for Spark Connect.
+Arguments: the store, the checkpoint, and `before` or `after` (the commit).
 """
 
 import ast
 import os
 import signal
 import sys
+from collections import Counter
 from pathlib import Path
 
 from pyspark.sql import SparkSession, functions
 
 import jjq
 import pyspark_jjq
+from tests.support.adapter import SHARED_SETTINGS
 from tests.support.examples import python_blocks
 
 GUIDE = Path(__file__).parents[3] / "docs/guides/lookups.md"
+ORDERS = [{"customer": n % 7 or None, "cents": 2**n if n % 9 else None} for n in range(40)]
+
+
+def create_topics(store):
+    """Return the empty table of totals."""
+    store.create_topic("orders", schema={"customer": int, "cents": int}).push_many(ORDERS)
+    return store.create_topic("totals", schema={"customer": int, "cents": int}, key="customer", partitions=2)
+
+
+def sums(rows):
+    cents = Counter()
+    for row in rows:
+        if row["customer"] is not None:
+            cents[row["customer"]] += row["cents"] or 0
+    return cents
 
 
 def recipe(store, write_totals):
@@ -46,25 +63,30 @@ def killing(spark, write, moment):
     return write_and_kill
 
 
-def main(store, checkpoint, moment):
-    builder = SparkSession.builder.config(map={"spark.ui.enabled": "false", "spark.sql.shuffle.partitions": "2"})
+def catch_up(spark, store, checkpoint, moment=None):
+    """With a `moment`, which may be `never`, each micro-batch has ten orders. A restart must make the same calls."""
     write = pyspark_jjq.write_batches(path=store, topic="totals")
     limits = {}
-    if moment == "connect":
-        spark = builder.remote("local[2]").getOrCreate()
-        try:
-            pyspark_jjq.lookup(spark.range(1), "missing", "id", path=store)
-        except jjq.TopicNotFound as error:
-            print(error.code)
-    else:
-        spark = builder.master("local[2]").getOrCreate()
-        pyspark_jjq.register(spark)
+    if moment:
         write = killing(spark, write, moment)
         limits = {"maxOffsetsPerTrigger": 10}
     orders = spark.readStream.format("jjq").load(store, topic="orders", startingOffsets="earliest", **limits)
-    writer = orders.writeStream.foreachBatch(recipe(store, write)).option("checkpointLocation", checkpoint)
+    writer = orders.writeStream.foreachBatch(recipe(store, write)).option("checkpointLocation", str(checkpoint))
     writer.trigger(availableNow=True).start().awaitTermination()
-    spark.stop()
+
+
+def code_of_missing_table(spark, store):
+    try:
+        pyspark_jjq.lookup(spark.range(1), "missing", "id", path=store)
+    except jjq.TopicNotFound as error:
+        return error.code
+
+
+def main(store, checkpoint, moment):
+    settings = SHARED_SETTINGS | {"spark.ui.enabled": "false"}
+    spark = SparkSession.builder.config(map=settings).getOrCreate()
+    pyspark_jjq.register(spark)
+    catch_up(spark, store, checkpoint, moment)
 
 
 if __name__ == "__main__":

@@ -33,6 +33,7 @@ def store(served: Served) -> Iterator[jjq.Store]:
         yield connected
 
 
+@pytest.mark.exhaustive
 def test_frame_round_trips(spark: SparkSession, served: Served, store: jjq.Store) -> None:
     frame = spark.range(1000).select("id", f.concat(f.lit("k"), f.col("id") % 7).alias("name")).repartition(3)
     frame.write.format("jjq").options(broker=served.flight, topic="t", partitions=2, keyColumn="name").mode(

@@ -79,6 +79,7 @@ def test_a_topic_without_a_schema_takes_new_values_but_no_new_keys(spark, store)
     assert (kept, added["value"]) == ([first, second | {"value": b"B"}], b"d")
 
 
+@pytest.mark.exhaustive
 def test_a_shuffled_merge_of_many_chunks_keeps_the_order(spark, store):
     topic, ids = store.create_topic("t", schema={"id": int, "text": str}, partitions=2), pa.arange(0, 40_000)
     for partition in range(2):
@@ -89,6 +90,7 @@ def test_a_shuffled_merge_of_many_chunks_keeps_the_order(spark, store):
     assert found["id"] == pc.utf8_rtrim_whitespace(found["text"]).cast(pa.int64()) == pa.chunked_array([ids])
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("properties", ["", "TBLPROPERTIES (key 'id,c')"], ids=["plain", "keyed"])
 def test_a_merge_fits_defaults_to_the_length_of_their_columns(spark, store, request, properties):
     if SPARK < (4, 3):  # as the reference advises
@@ -106,6 +108,7 @@ def test_a_merge_fits_defaults_to_the_length_of_their_columns(spark, store, requ
     assert "DEFAULT 'é'" in spark.sql("SHOW CREATE TABLE jjq.t").first()[0]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("table", ["log", "users"])
 def test_a_merge_takes_a_source_with_random_values(spark, store, table):
     source = "(SELECT CAST(id AS INT) AS id, uuid() AS name FROM range(3, 5))"

@@ -61,7 +61,7 @@ def measured_outcome(spark, store, trace, statement, name):
     return result, trace.take(), shuffled_bytes(spark) - earlier_bytes
 
 
-@pytest.mark.sampled(len(TRACED_SOURCES), each="shape")
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("shape", TRACED_SOURCES)
 def test_generated_merge_gives_sparks_rows_at_no_greater_cost(spark, store, trace, shape, seed):
@@ -125,6 +125,7 @@ def test_wide_inputs_of_a_column_are_not_shuffled(spark, store, trace, tmp_path)
     assert stored(store) == [(number, "10240") for number in range(200)]
 
 
+@pytest.mark.sampled(2)
 @either_clause
 @pytest.mark.parametrize(
     "condition", ["traced(a.id) > 0", "a.id > (SELECT min(id) FROM range(9))"], ids=["udf", "subquery"]
@@ -139,6 +140,7 @@ def test_filter_of_the_source_still_reaches_the_other_side_of_its_join(spark, st
     assert stored(store) == [ANN, BOB, CY, (4, "a")]
 
 
+@pytest.mark.sampled(2)
 @either_clause
 @pytest.mark.parametrize("bound", ["9", "(SELECT max(id) FROM range(9))"], ids=["one subquery", "merged subqueries"])
 def test_source_keeps_its_filters_beside_a_nested_field_in_on(spark, store, clauses, bound):
@@ -201,6 +203,7 @@ def test_udf_of_the_sources_filter_gets_no_key_of_the_target_although_a_clause_c
     assert stored(store, "log") == [(-3, "Cy"), ANN, BOB]
 
 
+@pytest.mark.sampled(1)
 @either_clause
 def test_udf_that_on_applies_to_the_source_gets_no_key_of_the_target(spark, store, trace, clauses):
     source = "SELECT id, 'new' AS name FROM range(2, 4)"
@@ -209,6 +212,7 @@ def test_udf_that_on_applies_to_the_source_gets_no_key_of_the_target(spark, stor
     assert stored(store, "log") == [ANN, BOB, (2, "new"), (3, "new") if clauses == UPSERT else CY]
 
 
+@pytest.mark.sampled(1)
 @either_clause
 def test_udf_that_on_applies_to_a_constant_of_the_source_still_decides_the_match(spark, store, trace, clauses):
     source = "SELECT id, 'new' AS name, 0 AS flag FROM range(3, 4)"
@@ -216,6 +220,7 @@ def test_udf_that_on_applies_to_a_constant_of_the_source_still_decides_the_match
     assert stored(store, "log") == [ANN, BOB, CY, (3, "new")]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("limit", ["(SELECT max(id) FROM range(3))", "traced(2)"])
 @pytest.mark.parametrize("grouping", ["", "GROUP BY id"])
 def test_constant_column_of_the_source_still_filters_the_target(spark, store, trace, limit, grouping):
@@ -224,6 +229,7 @@ def test_constant_column_of_the_source_still_filters_the_target(spark, store, tr
     assert stored(store, "log") == [ANN, BOB, CY, (3, "new")]
 
 
+@pytest.mark.sampled(1)
 @either_clause
 @pytest.mark.parametrize("is_adaptive", [False, True])
 def test_union_shares_its_step_and_has_one_saved_source_and_one_scan(spark, store, clauses, is_adaptive):
@@ -358,6 +364,7 @@ def test_small_table_prunes_the_partitions_of_its_source(spark, store, trace, pa
     assert stored(store) == [ANN, CY]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("key", ["p.cents", "u.id"])
 @pytest.mark.parametrize("condition", ["true", "u.id < (SELECT max(id) FROM jjq.log)"], ids=["plain", "subquery"])
 def test_insert_keeps_the_pruning_within_its_source(spark, store, trace, payments, key, condition):

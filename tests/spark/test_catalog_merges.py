@@ -59,7 +59,7 @@ def test_generated_merges_equal_those_that_scan(spark, store, seed):
     compare_random_merges(spark, store, seed, 8)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", [10, 11])
 @pytest.mark.parametrize("backend", ["broker", "shared"])
 def test_generated_merges_on_other_stores(spark, tmp_path, request, backend, seed):

@@ -66,7 +66,7 @@ def select(rows):
     return f"SELECT id, race(n) n FROM VALUES {', '.join(f'({key}L, {n}L)' for key, n in rows.items())} v(id, n)"
 
 
-@pytest.fixture(params=["directory", "shared"])
+@pytest.fixture(params=["directory", pytest.param("shared", marks=pytest.mark.exhaustive)])
 def store(request, spark, tmp_path):
     with request.getfixturevalue("shared").open() if request.param == "shared" else jjq.open(tmp_path / "s") as opened:
         register_catalog(spark, **{"url" if request.param == "shared" else "path": opened.location})

@@ -49,7 +49,7 @@ def generated(session, reader, operator, form, seed):
     return left.join(right.withColumnRenamed("id", "other"), "at")
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("operator", ["join", "union", "half-marked union"])
 def test_replay_equals_the_batch_query(spark, tmp_path, operator, form):

@@ -78,6 +78,7 @@ def test_a_stream_of_one_field_has_its_values(spark, tmp_path):
 WEEK = "SELECT /*+ BROADCAST(d) */ id FROM {t} JOIN pruning.days d ON `the.day` = day WHERE week = "
 
 
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize(
     ("query", "scanned"),
     [

@@ -97,6 +97,7 @@ def test_one_checkpoint_alternates_between_the_modes(session, store, checkpoint)
     assert ids(store) == list(range(10, 400))
 
 
+@pytest.mark.exhaustive
 def test_backlog_over_several_batches_is_copied_once(session, store, checkpoint):
     push(store.create_topic("t", schema={"id": int}, partitions=3), range(3_000_000))
     query = writer_of(session.readStream.table("jjq.t"), checkpoint, "200 milliseconds").toTable("jjq.out")

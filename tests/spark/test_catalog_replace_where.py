@@ -101,6 +101,7 @@ def reloaded_day(session):
     return session.table("jjq.source").where("id = 1").withColumn("id", functions.col("id") + 100)
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("condition", CONDITIONS)
 def test_option_and_statement_replace_the_same_rows(session, store, condition):
     session.sql(f"INSERT INTO jjq.by_statement REPLACE WHERE {condition} SELECT * FROM jjq.source LIMIT 0")
@@ -129,6 +130,7 @@ def test_condition_has_the_types_of_the_table_and_not_of_the_frame(session, stor
     assert ids_in(store) == [*ids_without({0}), 101]
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     "condition", ["hour(ts) = 0", "ts < 'soon'", "ts < '2017-01-10' AND", "tz < '2017-01-10'", "rand() < 2 * id", "id"]
 )

@@ -57,6 +57,7 @@ def test_update_assigns_a_random_value_only_if_its_arguments_are_text(spark, sto
     assert len(table.toDF().where("id = 1").first().name) == 36
 
 
+@pytest.mark.sampled(1)
 @either_table
 def test_merge_reports_and_stores_its_counts(spark, store, name):
     table = Table.forName(spark, f"jjq.{name}")
@@ -92,6 +93,7 @@ def test_merge_reports_and_stores_its_counts(spark, store, name):
     )
 
 
+@pytest.mark.sampled(2)
 @either_table
 @pytest.mark.parametrize("has_writer", [False, True])
 def test_merge_that_changes_nothing_has_a_version_unless_its_source_is_empty(spark, store, configure, name, has_writer):
@@ -127,6 +129,7 @@ def test_merge_that_changes_nothing_has_a_version_unless_its_source_is_empty(spa
     assert all(version.readable for version in store.topic(name).versions())
 
 
+@pytest.mark.sampled(1)
 @either_table
 def test_loop_of_the_guide_applies_each_concurrent_merge_once(spark, store, name):
     def append_mark(mark):
@@ -152,6 +155,7 @@ def test_history_has_the_user_metadata_of_the_option_or_the_session(spark, store
     assert [version.userMetadata for version in history] == ["load 8", "load 7", "load 7", "load 7", None]
 
 
+@pytest.mark.sampled(1)
 @either_table
 def test_updates_and_deletes_take_text_and_columns(spark, store, name):
     table = Table.forName(spark, f"jjq.{name}")
@@ -171,6 +175,7 @@ def test_updates_and_deletes_take_text_and_columns(spark, store, name):
     assert [version.operation for version in store.topic(name).versions(5)] == ["delete"] * 3 + ["update"] * 2
 
 
+@pytest.mark.sampled(3)
 @either_table
 @pytest.mark.parametrize("condition", ["", " ", "-- id = 1", "/* id = 1 */", ";"])
 def test_condition_without_an_expression_changes_nothing(spark, store, name, condition):
@@ -182,6 +187,7 @@ def test_condition_without_an_expression_changes_nothing(spark, store, name, con
     assert stored(store, name) == [ANN, BOB, CY]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("condition", "remaining_ids"),
     [("flag", [2, 3]), ("(flag)", [2, 3]), ("NOT flag", [1, 3]), ("id = 2 OR flag IS NULL", [1]), ("NULL", [1, 2, 3])],
@@ -209,6 +215,7 @@ def test_columns_of_the_table_frame_mean_the_target(spark, store):
     assert stored(store) == [(1, "AnnBob"), (2, "BobCy"), (3, "AnnBob")]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("is_ansi", [True, False])
 def test_assigned_text_is_cast_and_invalid_text_is_refused(spark, store, configure, is_ansi):
     configure("spark.sql.ansi.enabled", is_ansi)

@@ -151,6 +151,7 @@ def test_an_append_only_table_takes_only_new_rows(spark, store, name):
     assert stored(store, name) == []
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("actions", [UPSERT, "WHEN NOT MATCHED THEN INSERT *"], ids=["upsert", "insert"])
 def test_a_merge_that_asks_for_evolution_drops_no_column(spark, store, setting, actions):
     rest = "INTO jjq.users u USING (SELECT 4L id, 'Di' name, 30 age) s ON u.id = s.id"
@@ -165,6 +166,7 @@ def test_a_merge_that_asks_for_evolution_drops_no_column(spark, store, setting, 
     assert stored(store)[-1] == (4, "Di", 30)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", ["users", "log"])
 def test_overwrites_take_delta_lakes_options_and_dynamic_mode(spark, store, setting, name):
     def save(columns, **options):
@@ -204,6 +206,7 @@ def test_partition_by_keeps_the_other_partitions_of_a_table_that_declares_none(s
         writer(8).partitionBy("id").saveAsTable("jjq.log")
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("transform", "shown", "kept_ids"),
     [

@@ -77,6 +77,7 @@ def test_appends_match_by_name_and_merge(spark: SparkSession, t: Topics) -> None
     assert t.frame("t").collect() == [(1, None, None, None), (5_000_000_000, 2.0, None, (52, 13, 3))]
 
 
+@pytest.mark.exhaustive
 def test_where_agrees_with_spark(t: Topics) -> None:
     predicates.create_topic(t.store)
     numbers = ["-128.5", "0.1", "0.1F", "-0.0D", "'0'", "16777217", "9007199254740993", "double('NaN')"]
@@ -141,6 +142,7 @@ def test_a_table_follows_a_widened_topic(spark: SparkSession, t: Topics, table: 
     assert spark.table(table).collect() == [(1,), (2,), (3,), (2**40,)]
 
 
+@pytest.mark.exhaustive
 def test_every_call_of_the_table_class(spark: SparkSession, tmp_path: Path) -> None:
     register_catalog(spark, path=tmp_path / "tables")
     use_every_call(spark)

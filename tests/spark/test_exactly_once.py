@@ -91,6 +91,7 @@ def test_without_the_writers_row_a_replayed_micro_batch_counts_twice(
     assert written(store) == sorted(value(ROWS) + value(ROWS)[20:])
 
 
+@pytest.mark.exhaustive
 @needs_full_available_now
 def test_several_replays_and_new_rows_after_them_count_once(
     spark: SparkSession, store: jjq.Store, checkpoint: Path
@@ -115,7 +116,9 @@ def test_a_micro_batch_without_rows_counts_too(spark: SparkSession, store: jjq.S
     assert written(store) == value(10) + value(ROWS)[20:]
 
 
-@pytest.mark.parametrize(("behind", "in_function"), [(1, False), (2, False), (1, True)])
+@pytest.mark.parametrize(
+    ("behind", "in_function"), [(1, False), pytest.param(2, False, marks=pytest.mark.exhaustive), (1, True)]
+)
 def test_a_restored_checkpoint_stops_and_loses_no_row_after_a_reset(
     spark: SparkSession, store: jjq.Store, checkpoint: Path, behind: int, in_function: bool
 ) -> None:
@@ -293,7 +296,9 @@ def for_each_batch(spark: SparkSession, store: jjq.Store, checkpoint: Path, save
     query.option("checkpointLocation", str(checkpoint)).trigger(availableNow=True).start().awaitTermination()
 
 
-@pytest.mark.parametrize(("sink", "times"), [("jjq", 2), ("with_micro_batch_ids", 1)])
+@pytest.mark.parametrize(
+    ("sink", "times"), [("jjq", 2), pytest.param("with_micro_batch_ids", 1, marks=pytest.mark.exhaustive)]
+)
 def test_two_saves_in_one_foreach_batch_are_two_writes(
     spark: SparkSession, store: jjq.Store, checkpoint: Path, sink: str, times: int
 ) -> None:

@@ -18,6 +18,7 @@ from tests.support.kept_segments import load
 from tests.support.shared import Shared, values
 from tests.support.spark_applications import cluster_application
 from tests.support.stores import assert_intact
+from tests.support.tiers import by_tier
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -37,12 +38,13 @@ def test_executors_with_their_own_directories_write_once_over_few_connections(
     cluster, database, bucket, tmp_path, adapter
 ):
     # The later tasks with large records upload files, and the others send their rows to the driver.
-    records = [b"%03d" % n + bytes(100_000 if n < 350 else 1000) for n in range(400)]
+    large_count = by_tier(default=150, full=350)
+    records = [b"%03d" % n + bytes(100_000 if n < large_count else 1000) for n in range(large_count + 50)]
     with Shared(database, bucket) as shared:
         with shared.open() as store:
-            store.create_topic("in").push_many(records[:350])  # an object
-            store.topic("in").push_many(records[350:])  # an inline row
-        database.sql(f"ALTER DATABASE {database.name} CONNECTION LIMIT 8")  # for 40 tasks per micro-batch
+            store.create_topic("in").push_many(records[:large_count])  # an object
+            store.topic("in").push_many(records[large_count:])  # an inline row
+        database.sql(f"ALTER DATABASE {database.name} CONNECTION LIMIT 8")  # for 20 or 40 tasks per micro-batch
         url = shared.url.replace("@", ":s3cret@")
         seen = cluster.run(shared_job.copy_and_repeat, url, tmp_path / "checkpoint", adapter)
         database.sql(f"ALTER DATABASE {database.name} CONNECTION LIMIT -1")  # the application keeps its connections

@@ -55,6 +55,7 @@ def test_targets_stay_right_through_each_kind_of_statement(spark, store, folder)
     assert_targets_match_source(store)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.timeout(600)
 def test_queries_killed_inside_the_micro_batch_of_a_correction_are_exact_after_a_restart(spark, store, folder):
     catch_up(spark, store, folder)

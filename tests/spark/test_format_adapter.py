@@ -69,8 +69,9 @@ def test_a_stream_starts_at_the_earliest_record_by_default(own, store, tmp_path)
     assert stored(store) == [(0, "a"), (1, "b"), (2, "a"), (3, "c")]
 
 
-@pytest.mark.parametrize("order", [(True, False, True), (False, True, False)])
-@pytest.mark.sampled(1)
+@pytest.mark.parametrize(
+    "order", [(True, False, True), pytest.param((False, True, False), marks=pytest.mark.exhaustive)]
+)
 def test_a_checkpoint_moves_in_both_directions(spark, store, tmp_path, order):
     checkpoint = tmp_path / "checkpoint"
     for n, adapter in enumerate(order, 3):
@@ -162,7 +163,7 @@ def test_the_setting_turns_the_adapter_off(spark, store, tmp_path):
 def test_real_time_mode_reads_one_topic_and_creates_its_target(spark, store, tmp_path):
     def start(name, **options):
         writer = stream(session, store, columns="word", **options).writeStream.format("jjq").outputMode("update")
-        writer = writer.trigger(realTime="5 seconds").option("asyncProgressTrackingEnabled", False)
+        writer = writer.trigger(realTime="1 second").option("asyncProgressTrackingEnabled", False)
         return writer.start(store.location, topic="out", checkpointLocation=str(tmp_path / name))
 
     session = session_of(spark, True, **SETTINGS)
@@ -170,7 +171,7 @@ def test_real_time_mode_reads_one_topic_and_creates_its_target(spark, store, tmp
         start("pattern", subscribePattern="t").awaitTermination(100)
     query = start("one", topic="t")
     try:
-        wait_until(lambda: query.awaitTermination(1) or (query.lastProgress and len(stored(store)) >= 3), 200)
+        wait_until(lambda: query.awaitTermination(0.1) or (query.lastProgress and len(stored(store)) >= 3), 200)
     finally:
         query.stop()
     assert stored(store) == [("a",), ("b",), ("a",)]

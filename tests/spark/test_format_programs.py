@@ -55,9 +55,9 @@ def push(store, commits, key=None, padding=0):
         )
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("key", [None, "id"])
 @pytest.mark.parametrize("padding", [0, 30_000], ids=["small", "large"])
-@pytest.mark.sampled(2)
 def test_generated_programs(spark, store, key, padding):
     def results(frame):
         return (ACTIONS[action](BY_TASK[step](frame.where(condition))) for condition, step, action in program)

@@ -113,6 +113,7 @@ def test_every_row_is_written_once_after_a_kill(own, store, tmp_path, victim, st
     assert (written(store), marker.exists()) == (list(range(COUNT)), at is not None)
 
 
+@pytest.mark.exhaustive
 def test_a_waiting_stream_survives_the_host_and_the_drivers_child(own, store):
     query = start(source(own, store), store, ends=False)
     for n, victim in enumerate(["host", DRIVER], COUNT):

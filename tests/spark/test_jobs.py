@@ -204,6 +204,7 @@ def test_repeated_micro_batch_adds_nothing_to_any_topic(spark: SparkSession, dat
     assert {topic: read(data / "jjq", topic, metadata=["_offset"]) for topic in before} == before
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("key", [None, "item"])
 def test_dimension_topic_supplies_the_newest_record_of_each_key(
     spark: SparkSession, store: jjq.Store, tmp_path: Path, key: str | None

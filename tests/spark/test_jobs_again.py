@@ -117,6 +117,7 @@ def test_archive_refuses_to_replace_a_column_that_differs_only_in_case(spark, st
     assert spark.read.parquet(f"{tmp_path}/a").where("n = 3").first().Date == "Monday"
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("flag", ["--date", "--output"])
 def test_archive_refuses_a_change_that_would_make_it_unreadable(spark, store, tmp_path, flag):
     words = ["--store", str(store.path), "--topic", "t", "--output", f"{tmp_path}/a", "--checkpoint", f"{tmp_path}/c"]

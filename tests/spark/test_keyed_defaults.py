@@ -104,6 +104,7 @@ def test_foreach_batch_keeps_the_first_use_and_its_overwrite_loses_no_later_row(
     assert sorted(stored(store, "t", latest_by_key=True)) == [(1, "Ann"), (2, "Bob")]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.skipif(SPARK < (4, 1), reason="Spark 4.0 plans a Python source again in each micro-batch")
 def test_join_without_the_adapter_stops_at_a_changed_table_until_it_is_live(spark, store, customers, orders, tmp_path):
     def change_topics():

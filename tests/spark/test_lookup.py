@@ -72,6 +72,7 @@ def stream(spark, store, topic):
     return spark.readStream.format("jjq").load(store.location, topic=topic, startingOffsets="earliest")
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("how", ["left", "inner"])
 def test_generated_rows_equal_the_join(spark, store, how):
     rng = random.Random(how)
@@ -96,7 +97,7 @@ def test_generated_rows_equal_the_join(spark, store, how):
     assert as_json(enriched) == expected
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("key_type", "frame_types", "texts"),
     [

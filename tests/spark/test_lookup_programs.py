@@ -32,18 +32,14 @@ def run_until_killed(store, checkpoint, moment):
     assert job.returncode == -signal.SIGKILL, job.stderr[-5000:]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.crash
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize(
-    "counted_orders",
-    [{"after": 20}, pytest.param({"before": 10, "after": 30}, marks=pytest.mark.exhaustive)],
-    ids=" and ".join,
-)
-def test_running_totals_count_each_order_once_through_kills(spark, store, tmp_path, counted_orders):
+def test_running_totals_count_each_order_once_through_kills(spark, store, tmp_path):
     totals = totals_job.create_topics(store)
-    for moment, count in counted_orders.items():
+    for moment, counted_orders in {"before": 10, "after": 30}.items():
         run_until_killed(store, tmp_path / "checkpoint", moment)
-        assert sums(totals.table().to_pylist()) == sums(ORDERS[:count])
+        assert sums(totals.table().to_pylist()) == sums(ORDERS[:counted_orders])
     totals_job.catch_up(session_of(spark, True), store.location, tmp_path / "checkpoint", "never")
     assert sums(totals.table().to_pylist()) == sums(ORDERS)
 
@@ -81,5 +77,5 @@ def test_stream_warns_once_of_each_table_that_it_keeps_scanning(spark, store, jj
         session.catalog.clearCache()
     clicks = session.readStream.option("maxOffsetsPerTrigger", 2).table("jjq.clicks")
     clicks.writeStream.foreachBatch(insert_new).trigger(availableNow=True).start().awaitTermination()
-    wait_until(lambda: len(warned_tables()) >= 3, seconds=10)
+    wait_until(lambda: len(warned_tables()) >= 3)
     assert warned_tables() == ["adapter", "catalog", "plain"]

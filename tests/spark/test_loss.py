@@ -113,6 +113,7 @@ def test_assigned_partition_of_a_recreated_topic_is_read_only_if_it_exists(
     losses.assigned_partition_missing_after_recreation(query, running, strict)
 
 
+@pytest.mark.exhaustive
 def test_lenient_query_reads_topics_that_are_deleted_and_created_under_its_pattern(
     spark: SparkSession, store: jjq.Store, tmp_path: Path
 ) -> None:

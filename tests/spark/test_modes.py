@@ -52,6 +52,7 @@ class DriverDied(Exception):
     """Raised after the job's rows are written and before Spark records the commit."""
 
 
+@pytest.mark.exhaustive
 @needs_limits
 def test_an_aggregation_in_update_mode_is_a_topic_of_changes(spark: SparkSession, given: Topics) -> None:
     dies = False

@@ -81,7 +81,7 @@ def test_recommended_job_stays_correct_healthy_and_quiet(shop, jjq_warnings):
     check_life_of(JOBS[CORE_JOB], shop, jjq_warnings)
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", [name for name in JOBS if name != CORE_JOB])
 def test_job_stays_correct_healthy_and_quiet(shop, jjq_warnings, name):
     check_life_of(JOBS[name], shop, jjq_warnings)

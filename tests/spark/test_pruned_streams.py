@@ -197,9 +197,9 @@ def with_state(rows, rng):
 QUERIES = [union, self_join, stream_join, windows, deduplicated, observed, in_pandas, exploded, with_state]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("build", QUERIES)
 @pytest.mark.parametrize(("interface", "columnar"), [("format", True), ("catalog", True), ("format", False)])
-@pytest.mark.sampled(2)
 def test_a_generated_query_has_the_same_rows_with_and_without_pruning(own, store, build, interface, columnar):
     own.conf.set("spark.jjq.columnarReads", columnar)
     results = []

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.spark
 def test_random_predicates_select_the_same_rows_as_spark(spark, store):
     predicates.create_topic(store, ROWS)
     frame = spark.createDataFrame(ROWS)  # a local relation, which Spark filters without a job
-    rng, count = random.Random(7), by_tier(default=300, full=3000)
+    rng, count = random.Random(7), by_tier(default=100, full=3000)
     compared, different = 0, {}
     for text in (predicate(rng) for _ in range(count)):
         try:

@@ -20,8 +20,10 @@ def source(store):
     return store.create_topic("t", schema={"id": int})
 
 
-@pytest.mark.sampled(1)
-def test_query_resumes_once_and_fences_its_old_checkpoint(session, store, source, tmp_path):
+@pytest.mark.parametrize("adapter", [True, pytest.param(False, marks=pytest.mark.exhaustive)], ids=["adapter", "plain"])
+def test_query_resumes_once_and_fences_its_old_checkpoint(spark, store, source, tmp_path, adapter):
+    session = session_of(spark, adapter)
+
     def run(checkpoint):
         frame = stream(session, store, topic="t", resumeWriter="job")
         finish(frame, store, tmp_path / checkpoint, writerId="job", key="id", deadLetter="dead", queryName="my job")

@@ -10,6 +10,7 @@ from tests.support.cold import maintain
 pytestmark = pytest.mark.spark
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("commit_rows", [10, 700], ids=["by_offsets", "recorded"])
 def test_a_repeated_micro_batch_splits_in_the_same_way(spark, store, tmp_path_factory, commit_rows):
     topic, checkpoint = store.create_topic("t", schema={"id": int}, partitions=2), tmp_path_factory.mktemp("checkpoint")

@@ -121,7 +121,7 @@ PAIRS = [(sink, action) for sink in SINKS for action in ACTIONS]
 PAIRS += [("txnAppId", each) for each in ACTIONS if each not in (drop_target, rename_target_but_not_in_the_job)]
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("repeat", [False, True], ids=["finished", "repeat"])
 @pytest.mark.parametrize(("sink", "action"), PAIRS)
 def test_restart_gives_exact_rows(spark, store, tmp_path_factory, sink, action, repeat):

@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 
 from tests.support.adapter import ADAPTER_VARIABLE, LONG_FILES
+from tests.support.tiers import by_tier
 
-SHORT_FILES = ("every_version", "async_progress", "keyed_reads")
+FURTHER_FILES = ("every_version", "async_progress", *LONG_FILES)
 
 
 def passes(name, monkeypatch, *options):
@@ -27,14 +28,12 @@ def passes(name, monkeypatch, *options):
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("name", SHORT_FILES)
-@pytest.mark.sampled(1)
-def test_a_short_file_passes(name, monkeypatch):
-    passes(name, monkeypatch)
+def test_keyed_reads_pass(monkeypatch):
+    passes("keyed_reads", monkeypatch, *by_tier(default=[], full=["--all"]))
 
 
 @pytest.mark.exhaustive
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("name", LONG_FILES)
-def test_a_long_file_passes(name, monkeypatch):
+@pytest.mark.parametrize("name", FURTHER_FILES)
+def test_a_further_file_passes(name, monkeypatch):
     passes(name, monkeypatch, "--all")

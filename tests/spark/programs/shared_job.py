@@ -19,7 +19,7 @@ def copy_and_repeat(spark, url, checkpoint, adapter):
     """Repeat the last micro-batch, and return the queries' plans and the directories of the processes."""
     spark = session_of(spark, adapter)
     options = {"url": url, "topic": "in", "startingOffsets": "earliest", "maxRecordsPerPartition": 10}
-    frame = spark.read.format("jjq").load(**options | {"maxRecordsPerPartition": 100})
+    frame = spark.read.format("jjq").load(**options | {"maxRecordsPerPartition": 50})
     seen = frame.select("value").mapInArrow(directories, "work string, temporary string").collect()
     stream = spark.readStream.format("jjq").load(**options).select("value")
     writer = stream.writeStream.format("jjq").options(url=url, topic="out", checkpointLocation=str(checkpoint))

@@ -188,6 +188,7 @@ def test_correction_stays_one_after_a_rename(store):
     assert changes(store, swap, metadata=["_topic"], name="u") == [(2, "delete", "u")]
 
 
+@pytest.mark.always_on("broker")  # only a broker refuses to read a column in a wider type
 def test_old_rows_get_added_and_widened_columns(store):
     schema = pa.schema([("n", pa.int32()), ("point", pa.struct([("x", pa.int64())]))])
     store.create_topic("t", schema=schema).push_table(pa.table({"n": [1, 2], "point": [{"x": 1}, {"x": 2}]}, schema))

@@ -192,6 +192,21 @@ def test_reset_of_several_topics_goes_to_the_positions_that_it_showed(console: C
     assert group_positions(store) == [60, 60, 1]
 
 
+def test_reset_that_fails_in_one_topic_moves_the_group_in_none(console: Console, store: jjq.Store) -> None:
+    refunds = store.create_topic("refunds")
+    refunds.push_many(["first", "second"])
+    for topic in ("orders", "refunds"):
+        store.reset_group("g", "latest", topic=topic, create=True)
+    console.open("group/g")
+    console.press("Reset group g")
+    console.type("start", "earliest", "Enter")
+    expect_moves(console, ["60", "60", "2"], ["0", "0", "0"])
+    refunds.trim(1)
+    console.press("Reset")
+    console.see("dialog .attention", "refunds")
+    assert group_positions(store) == [60, 60, 2]
+
+
 @pytest.mark.exhaustive
 def test_only_allowed_actions_are_offered(log_in: LogIn, locked_store: jjq.Store) -> None:
     locked_store.create_topic("inbox")

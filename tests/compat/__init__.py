@@ -3,6 +3,9 @@
 `harness.RELEASES` lists the releases. `recorded/VERSION/` has the stores, backups and checkpoints that each one wrote,
 and in `store.json` what it read from its own store.
 
+CI opens the main stores of every release, and each other fixture from its first release and the last; see `cases.py`.
+The tests of checkpoints share two JVMs, `plain_spark` and `registered_spark`.
+
 A probe in `probes/` uses one public interface and returns what it observed. `record.py` runs the probes against the last
 release and saves the results beside its fixtures. The tests run the same probes against this checkout and compare.
 Additions and reworded messages pass. Removed names and changed values fail. So do a new form of an HTTP value, such

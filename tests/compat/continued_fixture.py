@@ -1,14 +1,15 @@
 """Fills a store with a topic that was corrected twice while it had consumers and a stream with skipChangeCommits.
 
-Only the recorder runs `fill`. As a program, `fill|continue LOCATION DIRECTORY` does the work that needs Spark.
+Only the recorder runs `fill`.
 """
 
-import os
-import sys
 from pathlib import Path
 
+lazy from pyspark.sql import SparkSession
+
 import jjq
-from tests.compat.harness import run_python
+from tests.compat.spark_process import spark_process
+lazy import pyspark_jjq
 
 
 def fill(location: str, directory: Path) -> None:
@@ -28,7 +29,10 @@ def fill(location: str, directory: Path) -> None:
             jobs[2].reject()
             jobs[3].release()
         store.reset_group("group", 4, topic="source", create=True)
-    run_python("-m", __name__, "fill", location, directory)
+    with spark_process() as spark:
+        spark.call(f"{__name__}:copy", location, directory)
+        correct(location, deleted=0, pushed=6)
+        spark.call(f"{__name__}:copy", location, directory)
     correct(location, deleted=1, pushed=7)
 
 
@@ -39,27 +43,9 @@ def correct(location: str, deleted: int, pushed: int) -> None:
         source.push({"number": pushed})  # on the earlier handle, which works only if the topic was continued
 
 
-def main(step: str, location: str, directory: str) -> None:
-    from pyspark.sql import SparkSession
-
-    import pyspark_jjq
-
-    def copy() -> None:
-        reader = spark.readStream.format("jjq").options(startingOffsets="earliest", skipChangeCommits=True, **store)
-        writer = reader.load(topic="source").select("number").writeStream.format("jjq").trigger(availableNow=True)
-        writer.start(topic="sink", checkpointLocation=f"{directory}/checkpoint", **store).awaitTermination()
-
-    os.environ.update(PYSPARK_PYTHON=sys.executable, SPARK_LOCAL_IP="127.0.0.1")
-    os.chdir(Path(directory).parent)  # Spark leaves files in its working directory.
-    settings = {"spark.ui.enabled": "false", "spark.driver.extraJavaOptions": "-XX:TieredStopAtLevel=1"}
+def copy(spark: SparkSession, location: str, directory: Path) -> None:
     store = {"url" if "://" in location else "path": location}
-    with SparkSession.builder.master("local[1]").config(map=settings).getOrCreate() as spark:
-        pyspark_jjq.register(spark)
-        if step == "fill":
-            copy()
-            correct(location, deleted=0, pushed=6)
-        copy()
-
-
-if __name__ == "__main__":
-    main(*sys.argv[1:])
+    pyspark_jjq.register(spark)
+    reader = spark.readStream.format("jjq").options(startingOffsets="earliest", skipChangeCommits=True, **store)
+    writer = reader.load(topic="source").select("number").writeStream.format("jjq").trigger(availableNow=True)
+    writer.start(topic="sink", checkpointLocation=f"{directory}/checkpoint", **store).awaitTermination()

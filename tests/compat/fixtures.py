@@ -6,6 +6,7 @@ import json
 import os
 import re
 import socket
+import sys
 import tarfile
 import time
 from collections.abc import Iterator
@@ -35,7 +36,8 @@ from tests.compat import (
     table_fixture,
     versioned_fixture,
 )
-from tests.compat.harness import ROOT, Release, run_cli, run_python
+from tests.compat.harness import ROOT, Release, run_cli
+from tests.compat.spark_process import call_in_new_spark, spark_process
 from tests.support import services
 from tests.support.dated_rows import create_backdated
 
@@ -95,13 +97,19 @@ def write_store(directory: Path, release: Release) -> None:
         pack(release, "store", directory)  # Before closing, which would release the lease on offset 1.
 
 
+def run_job(job: str, directory: Path) -> None:
+    """Each job gets a new JVM, because an earlier one may have registered the adapter."""
+    with spark_process() as spark:
+        spark.run(job, directory)
+
+
 def copy_numbers(directory: Path, job: str) -> None:
     """Numbers 0 to 7 are copied in two micro-batches. Numbers 8 and 9 arrive after the query has stopped."""
     with jjq.open(directory / "store", maintenance=False) as store:
         source = store.create_topic("source", partitions=2, schema=pa.schema({"number": pa.int64()}))
         for number in range(10):
             if number == 8:
-                run_python("-m", "tests.compat.probes.query", f"{job}={directory}")
+                run_job(job, directory)
             source.push({"number": number}, partition=number % 2)
 
 
@@ -119,9 +127,13 @@ def write_spark_4_0_checkpoint(directory: Path, release: Release) -> None:
     """A catalog's stream, whose limits come from the Java adapter before Spark 4.2."""
     from tests.support.installs import java_environment, pyspark
 
-    python_path = f"{os.environ['PYTHONPATH']}{os.pathsep}{pyspark('4.0.0')}"
-    with mock.patch.dict(os.environ, java_environment("4.0.0"), PYTHONPATH=python_path):
-        assert run_python("-c", "import pyspark; print(pyspark.__version__)").strip() == "4.0.0"
+    old_spark = str(pyspark("4.0.0"))
+    python_path = f"{os.environ['PYTHONPATH']}{os.pathsep}{old_spark}"
+    with (
+        mock.patch.dict(os.environ, java_environment("4.0.0"), PYTHONPATH=python_path),
+        mock.patch.object(sys, "path", [old_spark, *sys.path]),  # A spawned process takes its parent's path.
+    ):
+        assert call_in_new_spark("builtins:getattr", "version") == "4.0.0"
         copy_numbers(directory, "catalog")
     pack(release, "spark_4_0_checkpoint", directory)
 
@@ -143,7 +155,7 @@ def write_ordered_checkpoint(directory: Path, release: Release) -> None:
     rows = pa.Table.from_pylist([{"number": n, "seen": order(n)["seen"]} for n in reversed(range(20))])
     with jjq.open(directory / "store", maintenance=False) as store:
         store.create_topic("source", partitions=2, schema=rows.schema).push_table(rows, key="number")
-    run_python("-m", "tests.compat.probes.query", f"interrupted_replay={directory}")
+    run_job("interrupted_replay", directory)
     pack(release, "ordered_checkpoint", directory)
 
 
@@ -152,7 +164,7 @@ def write_feed_checkpoint(directory: Path, release: Release) -> None:
     with jjq.open(directory / "store", maintenance=False) as store:
         source = store.create_topic("source", schema={"id": int, "number": int}, key="id")
         source.push_many([*({"id": n, "number": n} for n in range(5)), {"id": 1, "number": 10}])
-        run_python("-m", "tests.compat.probes.query", f"feed={directory}")
+        run_job("feed", directory)
         source.push({"id": 1, "number": 11})
         source.delete(2)
     pack(release, "feed_checkpoint", directory)
@@ -165,7 +177,7 @@ def write_commits_checkpoint(directory: Path, release: Release) -> None:
         source.push_many([{"number": n} for n in range(3)])
         store.delete_rows("source", "number = 0")
         source.push({"number": 3})
-        run_python("-m", "tests.compat.probes.query", f"commits={directory}")
+        run_job("commits", directory)
         source.push({"number": 4})
         store.delete_rows("source", "number = 1")
     pack(release, "commits_checkpoint", directory)
@@ -182,7 +194,7 @@ def write_resumed_checkpoint(directory: Path, release: Release) -> None:
             if number == 8:
                 (directory / "checkpoint").rename(directory / "fenced_checkpoint")
             if number in (6, 8):
-                run_python("-m", "tests.compat.probes.query", f"resumable={directory}")
+                run_job("resumable", directory)
             source.push({"number": number}, partition=number % 2)
     pack(release, "resumed_checkpoint", directory)
 
@@ -251,7 +263,9 @@ def write_corrected_checkpoints(directory: Path, release: Release) -> None:
             for deleted, added in ((1, 6), (2, 7)):
                 store.delete_rows("source", f"number = {deleted}")
                 store.topic("source").push({"number": added})
-    run_python("-m", "tests.compat.probes.query", *(f"{job}={folder}" for job, folder in jobs.items()))
+    with spark_process() as spark:
+        for job, folder in jobs.items():
+            spark.run(job, folder)
     offsets = {job: last_planned_offsets(folder / "checkpoint") for job, folder in jobs.items()}
     assert "starting_version" in offsets["from_version"], offsets
     assert "version" in offsets["before_correction"]["topics"]["source"], offsets

@@ -1,16 +1,16 @@
 """Fills a store with kept segments, released and rejected jobs, and an update-mode stream of the format's adapter.
 
-Only the recorder runs `fill`. As a program, `LOCATION DIRECTORY` runs the stream.
+Only the recorder runs `fill`.
 """
 
-import os
-import sys
 from pathlib import Path
 
 import pyarrow as pa
+lazy from pyspark.sql import SparkSession
 
 import jjq
-from tests.compat.harness import run_python
+from tests.compat.spark_process import call_in_new_spark
+lazy import pyspark_jjq
 
 ROWS = 300  # of a day, which fill more than half a segment, so that maintenance merges none
 
@@ -41,29 +41,13 @@ def fill(location: str, directory: Path) -> None:
 
         words = pa.table({"word": ["a", "b", "a"]})
         store.create_topic("words", schema=words.schema).push_table(words)
-    run_python("-m", __name__, location, directory)
+    call_in_new_spark(f"{__name__}:count_words", location, directory)
 
 
-def count_words(location: str, directory: str) -> None:
-    from pyspark.sql import SparkSession
-
-    import pyspark_jjq
-
-    os.environ.update(PYSPARK_PYTHON=sys.executable, SPARK_LOCAL_IP="127.0.0.1")
-    os.chdir(Path(directory).parent)  # Spark leaves files in its working directory.
-    settings = {
-        "spark.ui.enabled": "false",
-        "spark.sql.shuffle.partitions": "1",
-        "spark.driver.extraJavaOptions": "-XX:TieredStopAtLevel=1",
-    }
+def count_words(spark: SparkSession, location: str, directory: Path) -> None:
     store = {"url" if "://" in location else "path": location}
-    with SparkSession.builder.master("local[1]").config(map=settings).getOrCreate() as spark:
-        pyspark_jjq.register(spark)
-        words = spark.readStream.format("jjq").options(topic="words", startingOffsets="earliest", **store).load()
-        writer = words.groupBy("word").count().writeStream.outputMode("update").format("jjq")
-        writer.options(topic="counts", key="word", checkpointLocation=f"{directory}/checkpoint", **store)
-        writer.trigger(availableNow=True).start().awaitTermination()
-
-
-if __name__ == "__main__":
-    count_words(*sys.argv[1:])
+    pyspark_jjq.register(spark)
+    words = spark.readStream.format("jjq").options(topic="words", startingOffsets="earliest", **store).load()
+    writer = words.groupBy("word").count().writeStream.outputMode("update").format("jjq")
+    writer.options(topic="counts", key="word", checkpointLocation=f"{directory}/checkpoint", **store)
+    writer.trigger(availableNow=True).start().awaitTermination()

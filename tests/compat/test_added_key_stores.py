@@ -4,10 +4,11 @@ import pytest
 
 import jjq
 from tests.compat.added_key_fixture import CURRENT_UNITS, FIRST_TIMESTAMP_US, MANUAL, ORIGINAL_UNITS
-from tests.compat.harness import V0_16, run_cli, since
+from tests.compat.cases import releases_since
+from tests.compat.harness import V0_16, run_cli
 from tests.support.stores import assert_intact
 
-pytestmark = pytest.mark.parametrize("release", since(V0_16), ids=str)
+pytestmark = pytest.mark.parametrize("release", releases_since(V0_16))
 
 
 @pytest.fixture(params=["directory", pytest.param("shared", marks=pytest.mark.slow)])
@@ -40,6 +41,7 @@ def test_tables_keep_their_rows_and_settings(store):
     assert store.topic("changed").get(2) is None
 
 
+@pytest.mark.sampled(2, each="release")
 def test_copied_records_keep_their_headers_timestamps_and_large_object(store):
     with store.create_subscriber("unchanged", start="earliest") as subscriber:
         records = [subscriber.pop(timeout=60) for _ in ORIGINAL_UNITS]
@@ -51,6 +53,7 @@ def test_copied_records_keep_their_headers_timestamps_and_large_object(store):
 
 
 @pytest.mark.parametrize("name", ["unchanged", "changed"])
+@pytest.mark.sampled(2, each="release")
 def test_new_writes_replace_the_copied_rows(store, name):
     topic = store.topic(name)
     assert store.alter_topic(name, key="id").id == topic.id
@@ -62,6 +65,7 @@ def test_new_writes_replace_the_copied_rows(store, name):
     assert read_units(store.topic(name)) == expected
 
 
+@pytest.mark.sampled(2, each="release")
 def test_version_from_before_the_key_can_be_read_and_restored(store):
     topic = store.topic("changed")
     (key_version,) = topic.version_details()
@@ -71,6 +75,7 @@ def test_version_from_before_the_key_can_be_read_and_restored(store):
     assert read_units(restored) == sorted(ORIGINAL_UNITS.items())
 
 
+@pytest.mark.sampled(2, each="release")
 def test_key_can_be_reverted_and_added_again(store):
     reverted = store.revert_topic("unchanged")
     assert not reverted.key

@@ -6,13 +6,14 @@ import pytest
 import jjq
 from jjq import recovery
 from tests.compat.aliased_fixture import IDS, shared_files
-from tests.compat.harness import V0_18, since
+from tests.compat.cases import releases_since
+from tests.compat.harness import V0_18
 from tests.support.bucket_check import assert_collected, object_sizes
 from tests.support.cold import maintain
 from tests.support.kept_segments import day
 from tests.support.stores import assert_intact
 
-pytestmark = pytest.mark.parametrize("release", since(V0_18), ids=str)
+pytestmark = pytest.mark.parametrize("release", releases_since(V0_18))
 
 
 @pytest.fixture(params=["directory", pytest.param("shared", marks=pytest.mark.slow)])

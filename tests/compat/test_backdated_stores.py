@@ -3,7 +3,8 @@
 import pytest
 
 import jjq
-from tests.compat.harness import V0_13, since
+from tests.compat.cases import releases_since
+from tests.compat.harness import V0_13
 from tests.support.dated_rows import dated, day
 from tests.support.stores import assert_intact
 
@@ -12,7 +13,7 @@ def numbers_by_day(topic):
     return [topic.read(day(number), day(number + 1)).read_all()["n"].to_pylist() for number in range(1, 6)]
 
 
-@pytest.mark.parametrize("release", since(V0_13), ids=str)
+@pytest.mark.parametrize("release", releases_since(V0_13))
 @pytest.mark.parametrize("store_kind", ["directory", pytest.param("shared", marks=pytest.mark.slow)])
 def test_each_day_has_its_rows_before_and_after_another_overwrite(request, release, store_kind, tmp_path):
     if store_kind == "shared":

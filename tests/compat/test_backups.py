@@ -9,14 +9,15 @@ from jjq import migration, recovery
 from jjq.engine.maintenance import scheduler
 from jjq.server.run import Broker
 from jjq.server.settings import ServerSettings
+from tests.compat.cases import releases_since
 from tests.compat.earlier_release import with_earlier_format
-from tests.compat.harness import V0_5, since
+from tests.compat.harness import V0_5
 from tests.support.cold import values
 from tests.support.shared import wait_until
 from tests.support.stores import assert_intact
 
 
-@pytest.fixture(params=since(V0_5), ids=str)
+@pytest.fixture(params=releases_since(V0_5))
 def directory(request, tmp_path):
     return request.param.unpack("backups", tmp_path)
 

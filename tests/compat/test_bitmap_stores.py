@@ -5,7 +5,8 @@ import pytest
 
 import jjq
 from tests.compat.bitmap_fixture import KEYS, VALUES, has_bitmaps
-from tests.compat.harness import V0_18, since
+from tests.compat.cases import releases_since
+from tests.compat.harness import V0_18
 from tests.support.cold import maintain
 from tests.support.stores import assert_intact
 
@@ -15,8 +16,8 @@ def assert_values(topic, values):
     assert {row["id"]: row["n"] for row in topic.get_many(list(range(KEYS))).to_pylist()} == values
 
 
-@pytest.mark.parametrize("release", since(V0_18), ids=str)
-@pytest.mark.parametrize("name", ["latest", "sequenced"])
+@pytest.mark.parametrize("release", releases_since(V0_18))
+@pytest.mark.parametrize("name", [pytest.param("latest", marks=pytest.mark.slow), "sequenced"])
 def test_bitmap_gives_the_current_rows_and_is_replaced_by_maintenance(release, name, tmp_path, caplog):
     with jjq.open(release.unpack("bitmap_store", tmp_path) / "store", maintenance=False) as store:
         topic = store.topic(name)

@@ -6,13 +6,14 @@ import pytest
 
 import jjq
 from jjq import recovery
-from tests.compat.harness import V0_1, V0_2, Release, since
+from tests.compat.cases import releases_since
+from tests.compat.harness import V0_1, V0_2, Release
 from tests.support.cold import evict_everything, maintain, numbered, values
 from tests.support.stores import assert_intact
 
 
 @pytest.mark.parametrize(("source", "end"), [("catalog", 35), ("sidecars", 35), ("bucket", 30)])
-@pytest.mark.parametrize("release", since(V0_2), ids=str)
+@pytest.mark.parametrize("release", releases_since(V0_2))
 def test_recorded_store_opens(tmp_path: Path, release: Release, source: str, end: int) -> None:
     path = release.unpack("cold_store", tmp_path) / "store"
     if source == "sidecars":

@@ -3,11 +3,12 @@
 import pytest
 
 import jjq
+from tests.compat.cases import releases_since
 from tests.compat.continued_fixture import correct
-from tests.compat.harness import V0_10, run_python, since
+from tests.compat.harness import V0_10
 from tests.support.stores import assert_intact
 
-pytestmark = pytest.mark.parametrize("release", since(V0_10), ids=str)
+pytestmark = pytest.mark.parametrize("release", releases_since(V0_10))
 
 
 @pytest.fixture(params=["directory", pytest.param("shared", marks=pytest.mark.slow)])
@@ -48,12 +49,14 @@ def test_consumers_resume_at_their_records(store, added):
     assert received(store.channel("source", "work")) == [3, 5, 6, 7, *added]
 
 
+@pytest.mark.sampled(2, each="release")
 def test_dead_letter_from_before_the_corrections_can_be_revived(store):
     channel = store.channel("source", "work")
     assert channel.revive() == 1
     assert received(channel) == [2, 3, 5, 6, 7]
 
 
+@pytest.mark.sampled(2, each="release")
 def test_versions_from_before_the_corrections_can_be_read(store):
     source = store.topic("source")
     deletes = [each.version for each in source.versions() if each.operation == "delete"]
@@ -61,11 +64,10 @@ def test_versions_from_before_the_corrections_can_be_read(store):
 
 
 @pytest.mark.spark
-@pytest.mark.usefixtures("tuned_spark")
-@pytest.mark.sampled(1)
-def test_stream_passes_the_corrections_of_both_versions(store, location, tmp_path):
+@pytest.mark.sampled(2, each="release")
+def test_stream_passes_the_corrections_of_both_versions(registered_spark, store, location, tmp_path):
     store.delete_subscriber("reader")
     store.delete_channel("source", "work")
     correct(location, deleted=2, pushed=8)
-    run_python("-m", "tests.compat.continued_fixture", "continue", location, tmp_path / "fixture")
+    registered_spark.call("tests.compat.continued_fixture:copy", str(location), tmp_path / "fixture")
     assert sorted(numbers(store.topic("sink"))) == list(range(9))

@@ -3,30 +3,33 @@
 import pytest
 
 import jjq
-from tests.compat.harness import V0_18, run_python, since
+from tests.compat.cases import releases_since
+from tests.compat.harness import V0_18
 from tests.support.stores import assert_intact
 
-CHANGES = [*(("insert", number) for number in range(9)), *(("delete", number) for number in (1, 2, 4))]
+pytestmark = [pytest.mark.spark, pytest.mark.parametrize("release", releases_since(V0_18))]
 
 
-@pytest.mark.spark
-@pytest.mark.usefixtures("tuned_spark")
-@pytest.mark.parametrize("release", since(V0_18), ids=str)
-def test_streams_get_each_change_once(release, tmp_path):
-    release.unpack("corrected_checkpoints", tmp_path)
-    jobs = {"from_version": "from_version"} | dict.fromkeys(
-        ["before_correction", "in_correction"], "across_corrections"
-    )
-    for name in jobs:
-        with jjq.open(tmp_path / name / "store", maintenance=False) as store:
-            store.delete_rows("source", "number = 4")
-            store.topic("source").push({"number": 8})
-    run_python("-m", "tests.compat.probes.query", *(f"{job}={tmp_path / name}" for name, job in jobs.items()))
-    for name in jobs:
-        with jjq.open(tmp_path / name / "store", maintenance=False) as store:
-            rows = store.topic("sink").read().read_all().to_pylist()
-            assert_intact(store)
-        if name == "from_version":
-            assert sorted(row["number"] for row in rows) == [4, 5, 6, 7, 8]
-        else:
-            assert sorted((row["change"], row["number"]) for row in rows) == sorted(CHANGES)
+def continue_after_another_correction(spark, job, directory):
+    """Delete the number 4, append 8, run a job, and return the rows that it has copied."""
+    with jjq.open(directory / "store", maintenance=False) as store:
+        store.delete_rows("source", "number = 4")
+        store.topic("source").push({"number": 8})
+        spark.run(job, directory)
+        assert_intact(store)
+        return store.topic("sink").read().read_all().to_pylist()
+
+
+def test_stream_from_a_version_gets_each_later_row_once(plain_spark, release, tmp_path):
+    directory = release.unpack("corrected_checkpoints", tmp_path) / "from_version"
+    rows = continue_after_another_correction(plain_spark, "from_version", directory)
+    assert sorted(row["number"] for row in rows) == [4, 5, 6, 7, 8]
+
+
+@pytest.mark.parametrize("failure", ["before_correction", "in_correction"])
+def test_feed_gets_each_change_once(plain_spark, release, tmp_path, failure):
+    directory = release.unpack("corrected_checkpoints", tmp_path) / failure
+    rows = continue_after_another_correction(plain_spark, "across_corrections", directory)
+    deletes = [("delete", number) for number in (1, 2, 4)]
+    inserts = [("insert", number) for number in range(9)]
+    assert sorted((row["change"], row["number"]) for row in rows) == deletes + inserts

@@ -4,11 +4,12 @@ import pytest
 
 import jjq
 from pyspark_jjq.adapter.history import list_history
+from tests.compat.cases import releases_since
 from tests.compat.corrected_feed_fixture import CHANGES, LOAD_NOTE, NUMBERS, changes
-from tests.compat.harness import V0_18, since
+from tests.compat.harness import V0_18
 from tests.support.stores import assert_intact
 
-pytestmark = pytest.mark.parametrize("release", since(V0_18), ids=str)
+pytestmark = pytest.mark.parametrize("release", releases_since(V0_18))
 
 
 @pytest.fixture(params=["directory", pytest.param("shared", marks=pytest.mark.slow)])

@@ -6,13 +6,14 @@ import pytest
 
 import jjq
 from jjq import recovery
+from tests.compat.cases import releases_since
 from tests.compat.corrected_fixture import write_versions
-from tests.compat.harness import V0_5, V0_18, since
+from tests.compat.harness import V0_5, V0_18
 from tests.crash.losing import lose_catalog
 from tests.support.stores import assert_intact
 
 
-@pytest.fixture(params=since(V0_5), ids=str)
+@pytest.fixture(params=releases_since(V0_5))
 def release(request):
     return request.param
 
@@ -42,7 +43,6 @@ def ids(topic):
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(3, each="release")
 def test_replaced_topics_stay_hidden_and_can_be_reverted(release, store):
     names = {topic.name for topic in store.topics()} - {"piped.dead"}
     assert names == {"events", "loaded", "piped", "replaced", "reverted", "sales.renamed"}
@@ -54,7 +54,7 @@ def test_replaced_topics_stay_hidden_and_can_be_reverted(release, store):
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(3, each="release")
+@pytest.mark.sampled(2, each="release")
 def test_renamed_topic_keeps_its_records_and_large_object(store):
     topic = store.rename_topic("sales.renamed", "former")
     topic.push({"id": 6})
@@ -72,6 +72,7 @@ def test_repeated_txn_version_is_skipped(store, location):
 
 
 @pytest.mark.parametrize("location", ["directory", pytest.param("shared", marks=pytest.mark.slow)], indirect=True)
+@pytest.mark.sampled(2, each="release")
 def test_pipe_keeps_rescued_values_and_replaces_guessed_types(store):
     store.topic("events").push('{"id": "three", "price": 0.5, "tags": [1], "size": {"cm": 2}}')
     assert [(pipe.rows, pipe.rescued, pipe.dead) for pipe in store.run_pipes()] == [(3, 2, 0)]

@@ -6,11 +6,12 @@ import pytest
 
 import jjq
 from pyspark_jjq.adapter.history import list_history
+from tests.compat.cases import releases_since
 from tests.compat.counted_fixture import TABLES
-from tests.compat.harness import V0_16, run_python, since
+from tests.compat.harness import V0_16
 from tests.support.stores import assert_intact
 
-pytestmark = pytest.mark.parametrize("release", since(V0_16), ids=str)
+pytestmark = pytest.mark.parametrize("release", releases_since(V0_16))
 
 
 def merge_metrics(inserted, updated, deleted):
@@ -79,6 +80,7 @@ def test_histories_have_the_released_counts(location, released_histories):
 
 
 @pytest.mark.parametrize("name", TABLES)
+@pytest.mark.sampled(2, each="release")
 def test_counts_survive_a_delete_and_a_rename(location, name):
     with jjq.open(location, maintenance=False) as store:
         assert store.delete_rows(name, "units = 2") == 4
@@ -88,6 +90,7 @@ def test_counts_survive_a_delete_and_a_rename(location, name):
 
 
 @pytest.mark.parametrize("name", TABLES)
+@pytest.mark.sampled(2, each="release")
 def test_new_table_with_the_same_name_has_no_counts(location, name):
     with jjq.open(location, maintenance=False) as store:
         store.delete_topic(name)
@@ -97,10 +100,8 @@ def test_new_table_with_the_same_name_has_no_counts(location, name):
 
 
 @pytest.mark.spark
-@pytest.mark.usefixtures("tuned_spark")
 @pytest.mark.sampled(1)
-def test_spark_shows_the_released_counts_beside_those_of_a_new_merge(location, tmp_path):
-    output = run_python("-m", "tests.compat.counted_fixture", "continue", location, tmp_path / "fixture")
-    histories = json.loads(output.splitlines()[-1])
+def test_spark_shows_the_released_counts_beside_those_of_a_new_merge(registered_spark, location):
+    histories = registered_spark.call("tests.compat.counted_fixture:merge_again", str(location))
     for name in TABLES:
         assert operations(histories[name]) == [["MERGE", merge_metrics(inserted=2, updated=1, deleted=0)], *STATEMENTS]

@@ -15,10 +15,9 @@ from tests.support.spark_tuning import JVM
 REMOVALS = ("delete", "update_preimage")
 SPARK_VARIABLES = {"PYSPARK_PYTHON": sys.executable, "SPARK_LOCAL_IP": "127.0.0.1", "SPARK_SUBMIT_OPTS": JVM}
 
-pytestmark = [pytest.mark.spark, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.exhaustive, pytest.mark.spark, pytest.mark.timeout(1800)]
 
 
-@pytest.mark.exhaustive
 def test_statements_give_delta_lake_s_changes_and_versions(tmp_path):
     environment = delta_environment(CACHE) | SPARK_VARIABLES
     command = [sys.executable, "-m", "tests.compat.delta_feeds"]
@@ -36,7 +35,6 @@ def rank(version, change_type, corrections):
     return last_correction, version > last_correction, change_type not in REMOVALS
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("group", range(3))
 @pytest.mark.parametrize("layout", ["plain", "partitioned"])
 def test_random_statements_without_a_key_give_delta_lake_s_changes(request, tmp_path, layout, group):

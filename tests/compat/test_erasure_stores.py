@@ -3,14 +3,15 @@
 import pytest
 
 import jjq
+from tests.compat.cases import releases_since
 from tests.compat.erasure_fixture import EMAILS
-from tests.compat.harness import V0_18, since
+from tests.compat.harness import V0_18
 from tests.support.redaction import emails, short_recheck
 from tests.support.stores import assert_intact
 
 __all__ = ["short_recheck"]
 
-pytestmark = pytest.mark.parametrize("release", since(V0_18), ids=str)
+pytestmark = pytest.mark.parametrize("release", releases_since(V0_18))
 
 
 @pytest.fixture(params=["directory", pytest.param("shared", marks=pytest.mark.slow)])

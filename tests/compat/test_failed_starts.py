@@ -3,10 +3,11 @@
 import pytest
 
 import jjq
-from tests.compat.harness import V0_17, run_python, since
+from tests.compat.cases import releases_since
+from tests.compat.harness import V0_17
 from tests.support.stores import assert_intact
 
-pytestmark = pytest.mark.parametrize("release", since(V0_17), ids=str)
+pytestmark = pytest.mark.parametrize("release", releases_since(V0_17))
 QUERIES = ("earliest", "default_start")
 
 
@@ -38,11 +39,9 @@ def test_failed_start_is_listed_until_it_is_retired(release, tmp_path, query):
 
 
 @pytest.mark.spark
-@pytest.mark.usefixtures("tuned_spark")
-def test_restart_keeps_the_planned_start_and_clears_the_failure(release, tmp_path):
-    release.unpack("failed_start_checkpoints", tmp_path)
-    expected_numbers = {query: planned_numbers(release, query) for query in QUERIES}
-    run_python("-m", "tests.compat.probes.query", *(f"{query}={tmp_path / query}" for query in expected_numbers))
-    for query, numbers in expected_numbers.items():
-        assert read_numbers(tmp_path / query) == numbers
-        assert [(reader["lag"], reader["problems"]) for reader in list_readers(tmp_path / query)] == [(0, [])]
+@pytest.mark.parametrize("query", QUERIES)
+def test_restart_keeps_the_planned_start_and_clears_the_failure(registered_spark, release, tmp_path, query):
+    directory = release.unpack("failed_start_checkpoints", tmp_path) / query
+    registered_spark.run(query, directory)
+    assert read_numbers(directory) == planned_numbers(release, query)
+    assert [(reader["lag"], reader["problems"]) for reader in list_readers(directory)] == [(0, [])]

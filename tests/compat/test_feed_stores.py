@@ -6,11 +6,12 @@ import pytest
 
 import jjq
 from jjq.migration import migrate
+from tests.compat.cases import releases_since
 from tests.compat.feed_fixture import POLLS, commits
-from tests.compat.harness import V0_11, run_python, since
+from tests.compat.harness import V0_11
 from tests.support.stores import assert_intact
 
-pytestmark = pytest.mark.parametrize("release", since(V0_11), ids=str)
+pytestmark = pytest.mark.parametrize("release", releases_since(V0_11))
 
 
 @pytest.fixture(params=["directory", *(pytest.param(kind, marks=pytest.mark.slow) for kind in ("shared", "migrated"))])
@@ -38,6 +39,7 @@ def test_changes_keep_their_versions_and_times(store, tmp_path):
     assert [row[1:3] for row in later] == [[1, "delete"], [2, "delete"], [1, "insert"]]
 
 
+@pytest.mark.sampled(2, each="release")
 def test_topics_keep_their_offsets_with_or_without_a_mark(store):
     for name in ("marked", "unmarked"):
         store.delete_rows(name, "id = 2")
@@ -45,11 +47,9 @@ def test_topics_keep_their_offsets_with_or_without_a_mark(store):
 
 
 @pytest.mark.spark
-@pytest.mark.usefixtures("tuned_spark")
-@pytest.mark.sampled(1)
-def test_stream_of_commits_resumes_at_the_next_version(release, tmp_path):
+def test_stream_of_commits_resumes_at_the_next_version(plain_spark, release, tmp_path):
     directory = release.unpack("commits_checkpoint", tmp_path / "fixture")
-    run_python("-m", "tests.compat.probes.query", f"commits={directory}")
+    plain_spark.run("commits", directory)
     with jjq.open(directory / "store", maintenance=False) as store:
         rows = store.topic("sink").read().read_all().to_pylist()
     found = sorted((row["version"], row["number"], row["change"]) for row in rows)

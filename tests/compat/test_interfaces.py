@@ -36,6 +36,7 @@ def test_cli_check_and_bench_output(tmp_path: Path) -> None:
     assert_compatible("cli_load_tests", cli.load_tests(tmp_path))
 
 
+@pytest.mark.slow
 def test_http_routes_and_parameters(tmp_path: Path) -> None:
     assert_compatible("http_routes", http.routes(tmp_path))
 
@@ -54,6 +55,7 @@ def test_flight_actions_and_arguments(tmp_path: Path) -> None:
     assert_compatible("flight_actions", flight.actions(tmp_path))
 
 
+@pytest.mark.slow
 def test_plain_flight_client(tmp_path: Path) -> None:
     assert_compatible("flight", flight.observe(tmp_path))
 

@@ -5,7 +5,8 @@ import json
 import pytest
 
 import jjq
-from tests.compat.harness import V0_15, since
+from tests.compat.cases import releases_since
+from tests.compat.harness import V0_15
 from tests.compat.json_fixture import DETAILS, EVENTS, Event
 from tests.support.stores import assert_intact
 
@@ -22,7 +23,7 @@ def read_events(topic):
     return [record.to(Event) for record in topic.records(topic.plan(0, 0, topic.count()))]
 
 
-@pytest.mark.parametrize("release", since(V0_15), ids=str)
+@pytest.mark.parametrize("release", releases_since(V0_15))
 def test_stored_and_new_dicts_are_restored(location):
     with jjq.open(location, maintenance=False) as store:
         store.create_topic("unused")  # the first write to a restored database starts new lineages

@@ -4,11 +4,12 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from tests.compat.harness import V0_9, run_python, since
+from tests.compat.cases import releases_since
+from tests.compat.harness import V0_9
 from tests.compat.kept_fixture import day
 from tests.support.stores import assert_intact
 
-pytestmark = pytest.mark.parametrize("release", since(V0_9), ids=str)
+pytestmark = pytest.mark.parametrize("release", releases_since(V0_9))
 
 
 @pytest.fixture(params=["directory", pytest.param("shared", marks=pytest.mark.slow)])
@@ -46,6 +47,7 @@ def test_kept_segments_can_be_kept_again_and_outlive_the_replaced_topics(store):
     assert_days(store, 0, 3)
 
 
+@pytest.mark.sampled(2, each="release")
 def test_released_job_keeps_its_attempt_and_rejected_job_can_be_revived(store):
     channel = store.channel("jobs", "work")
     (released,) = channel.receive(3)
@@ -58,10 +60,9 @@ def test_released_job_keeps_its_attempt_and_rejected_job_can_be_revived(store):
 
 
 @pytest.mark.spark
-@pytest.mark.usefixtures("tuned_spark")
-@pytest.mark.sampled(1)
-def test_update_mode_stream_continues_with_its_state(store, location, tmp_path):
+@pytest.mark.sampled(2, each="release")
+def test_update_mode_stream_continues_with_its_state(registered_spark, store, location, tmp_path):
     store.topic("words").push_many([{"word": "a"}, {"word": "c"}])
-    run_python("-m", "tests.compat.kept_fixture", location, tmp_path / "fixture")
+    registered_spark.call("tests.compat.kept_fixture:count_words", str(location), tmp_path / "fixture")
     changes = store.topic("counts").read().read_all().to_pylist()
     assert sorted((row["word"], row["count"]) for row in changes) == [("a", 2), ("a", 3), ("b", 1), ("c", 1)]

@@ -5,7 +5,8 @@ import pytest
 import jjq
 from jjq import recovery
 from jjq.server.kafka.codes import Code
-from tests.compat.harness import V0_3, since
+from tests.compat.cases import releases_since
+from tests.compat.harness import V0_3
 from tests.compat.keyed_fixture import KEY, PRODUCER, RESTARTED, send, serving
 from tests.support.kafka import records_in
 from tests.support.stores import assert_intact
@@ -13,7 +14,7 @@ from tests.support.stores import assert_intact
 USERS = {0: "first", 1: "second", 4: "first", 5: "first", 6: "first", 7: "first"}
 
 
-@pytest.fixture(params=since(V0_3), ids=str)
+@pytest.fixture(params=releases_since(V0_3))
 def release(request):
     return request.param
 
@@ -65,6 +66,7 @@ def test_keyed_topics_continue_after_a_rebuild_of_the_catalog(release, tmp_path)
     assert_keyed_topics_continue(path)
 
 
+@pytest.mark.sampled(2, each="release")
 def test_kafka_producers_and_groups_continue(location):
     with serving(location) as broker:
         wire = broker.wire()

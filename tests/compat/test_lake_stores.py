@@ -3,12 +3,13 @@
 import pytest
 
 import jjq
-from tests.compat.harness import V0_12, since
+from tests.compat.cases import releases_since
+from tests.compat.harness import V0_12
 from tests.compat.lake_fixture import LATE_ROW, ROWS
 from tests.support.delta import copied
 from tests.support.stores import assert_intact
 
-pytestmark = pytest.mark.parametrize("release", since(V0_12), ids=str)
+pytestmark = pytest.mark.parametrize("release", releases_since(V0_12))
 
 
 @pytest.fixture(params=["directory", pytest.param("shared", marks=pytest.mark.slow)])
@@ -29,6 +30,7 @@ def rows_of(table):
 
 
 @pytest.mark.parametrize("name", ["log", "keyed"])
+@pytest.mark.sampled(2, each="release")
 def test_delta_copy_gets_later_rows_and_deletes(store, tmp_path, name):
     copy = tmp_path / "copies" / name
     assert rows_of(copied(copy)) == ROWS

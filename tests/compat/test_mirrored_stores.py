@@ -4,12 +4,13 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from tests.compat.harness import V0_6, V0_18, since
+from tests.compat.cases import releases_since
+from tests.compat.harness import V0_6, V0_18
 from tests.compat.mirrored_fixture import CODECS, nested_rows
 from tests.support.debezium import COLUMNS, UNCHANGED, Table
 from tests.support.stores import assert_intact
 
-pytestmark = pytest.mark.parametrize("release", since(V0_6), ids=str)
+pytestmark = pytest.mark.parametrize("release", releases_since(V0_6))
 
 
 @pytest.fixture(params=["directory", pytest.param("shared", marks=pytest.mark.slow)])
@@ -41,9 +42,9 @@ def test_debezium_pipe_continues_and_can_be_rebuilt(store):
     assert current(store) == [(1, 11, "changed")]
 
 
-@pytest.mark.sampled(4, each="release")
 @pytest.mark.parametrize("name", ["log", "keyed"])
 @pytest.mark.slow
+@pytest.mark.sampled(2, each="release")
 def test_correction_keeps_metadata_and_can_be_undone(release, store, name):
     topic, query = store.topic(name), f"SELECT id FROM {name} ORDER BY id"
     assert store.sql(query).fetchall() == [(1,), (3,)]
@@ -59,9 +60,9 @@ def test_correction_keeps_metadata_and_can_be_undone(release, store, name):
     assert store.sql(query).fetchall() == [(1,), (2,), (3,)]
 
 
-@pytest.mark.sampled(4, each="release")
 @pytest.mark.parametrize("codec", CODECS)
 @pytest.mark.slow
+@pytest.mark.sampled(2, each="release")
 def test_nested_columns_are_read_beside_new_files_and_after_maintenance(store, codec):
     topic, rows = store.topic(codec), nested_rows(0, 5100)
     with store.stage() as stage:

@@ -5,13 +5,14 @@ import json
 import pytest
 
 from jjq.server.kafka.codes import Code
-from tests.compat.harness import V0_10, V0_18, since
+from tests.compat.cases import releases_since
+from tests.compat.harness import V0_10, V0_18
 from tests.compat.keyed_fixture import serving
 from tests.compat.transaction_fixture import LARGE, resumed
 from tests.support.kafka_transactions import Transactor, settled, stable_offset
 from tests.support.stores import assert_intact
 
-since_0_10 = pytest.mark.parametrize("release", since(V0_10), ids=str)
+since_0_10 = pytest.mark.parametrize("release", releases_since(V0_10))
 FENCED = (Code.PRODUCER_FENCED, Code.INVALID_PRODUCER_EPOCH)
 
 
@@ -62,7 +63,7 @@ def test_restored_database_commits_only_the_transaction_without_offsets(release,
     assert_intact(location)
 
 
-@pytest.mark.parametrize("release", since(V0_18), ids=str)
+@pytest.mark.parametrize("release", releases_since(V0_18))
 def test_transaction_without_records_stays_with_the_topics_of_its_token(release, tmp_path):
     location = release.unpack("owned_transaction_store", tmp_path) / "store"
     with serving(str(location)) as broker:

@@ -4,6 +4,7 @@ import pyarrow as pa
 import pytest
 
 import jjq
+from tests.compat.cases import releases_since
 from tests.compat.harness import V0_2, V0_4, since
 
 pytestmark = pytest.mark.slow
@@ -37,7 +38,7 @@ def test_first_write_adopts_packs(release, tmp_path, database, bucket):
         assert store.verify().problems == []
 
 
-@pytest.mark.parametrize("release", since(V0_4), ids=str)
+@pytest.mark.parametrize("release", releases_since(V0_4))
 def test_a_recorded_store_can_be_read_and_continued(release, tmp_path, database, bucket):
     with jjq.open(release.restore("packed_store", tmp_path, database, bucket), maintenance=False) as store:
         topic = store.topic("t")

@@ -4,10 +4,11 @@ import pytest
 
 import jjq
 from pyspark_jjq.write.partition_columns import partition_columns
-from tests.compat.harness import V0_14, run_python, since
+from tests.compat.cases import releases_since
+from tests.compat.harness import V0_14
 from tests.support.stores import assert_intact
 
-pytestmark = pytest.mark.parametrize("release", since(V0_14), ids=str)
+pytestmark = pytest.mark.parametrize("release", releases_since(V0_14))
 
 
 def numbers(store, name):
@@ -25,10 +26,10 @@ def test_tables_keep_their_partition_columns(release, tmp_path):
 
 @pytest.mark.spark
 @pytest.mark.exhaustive
-@pytest.mark.usefixtures("tuned_spark")
-def test_backfill_replaces_one_day_and_the_stream_continues(release, tmp_path):
+def test_backfill_replaces_one_day_and_the_stream_continues(registered_spark, release, tmp_path):
     directory = release.unpack("partitioned_checkpoint", tmp_path / "job")
-    run_python("-m", "tests.compat.probes.query", f"backfills={directory}", f"partitioned={directory}")
+    registered_spark.run("backfills", directory)
+    registered_spark.run("partitioned", directory)
     with jjq.open(directory / "store", maintenance=False) as store:
         assert numbers(store, "sink") == [0, 1, 3, 4, 5, 6, 7, 8, 9]
         assert numbers(store, "by_time") == [0, 1, 3, 4, 5, 6, 7]

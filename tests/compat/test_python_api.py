@@ -58,6 +58,7 @@ def test_public_modules_are_attributes_after_a_plain_import() -> None:
     assert run_python("-c", f"import jjq; print(all(map(callable, [{', '.join(paths)}])))") == "True\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["embedded", "remote"])
 def test_members_of_live_objects(backend: str, tmp_path: Path) -> None:
     found = []
@@ -115,9 +116,11 @@ def test_every_picklable_public_class_has_a_recording(tmp_path: Path) -> None:
     assert public - handles - classes(names.pickles(tmp_path / "probed")) == set()
 
 
+@pytest.mark.slow
 def test_embedded_results(tmp_path: Path) -> None:
     assert_compatible("embedded", library.embedded(tmp_path))
 
 
+@pytest.mark.slow
 def test_remote_results(tmp_path: Path) -> None:
     assert_compatible("remote", library.remote(tmp_path))

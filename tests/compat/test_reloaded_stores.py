@@ -6,11 +6,15 @@ import pytest
 
 import jjq
 from jjq.format import layout
-from tests.compat.harness import V0_7, since
+from tests.compat.cases import releases_since
+from tests.compat.harness import V0_7
 from tests.compat.reloaded_fixture import wide_rows
+from tests.support.redaction import short_recheck
 from tests.support.stores import assert_intact
 
-pytestmark = pytest.mark.parametrize("release", since(V0_7), ids=str)
+__all__ = ["short_recheck"]
+
+pytestmark = pytest.mark.parametrize("release", releases_since(V0_7))
 
 
 @pytest.fixture(params=["directory", pytest.param("shared", marks=pytest.mark.slow)])
@@ -42,12 +46,13 @@ def test_redacted_values_stay_erased_and_more_can_be_erased(store):
     assert store.subscriber("reader").pop().offset == 1
 
 
-@pytest.mark.sampled(27)
 @pytest.mark.parametrize("index", range(3))
+@pytest.mark.sampled(3, each="release")
 def test_each_replaced_topic_can_be_restored(store, tmp_path, index):
     assert days(store.restore_topic("replaced", point(tmp_path, "replaced", index))) == [index + 1]
 
 
+@pytest.mark.sampled(2, each="release")
 def test_daily_load_continues_and_can_be_undone(store, tmp_path):
     before = store.topic("daily")
     assert store.overwrite_topic("daily", [{"day": 4}], "day = 4").id == before.id
@@ -55,6 +60,7 @@ def test_daily_load_continues_and_can_be_undone(store, tmp_path):
     assert days(store.restore_topic("daily", point(tmp_path, "daily", 1))) == [1, 2]
 
 
+@pytest.mark.sampled(2, each="release")
 def test_columns_are_read_through_their_layout(store, tmp_path):
     assert any(layout.KEY in path.read_bytes() for path in tmp_path.rglob("*") if path.is_file())
     topic, rows = store.topic("wide"), wide_rows()

@@ -6,10 +6,11 @@ import shutil
 import pytest
 
 import jjq
-from tests.compat.harness import V0_13, run_python, since
+from tests.compat.cases import releases_since
+from tests.compat.harness import V0_13
 from tests.support.stores import assert_intact
 
-pytestmark = pytest.mark.parametrize("release", since(V0_13), ids=str)
+pytestmark = pytest.mark.parametrize("release", releases_since(V0_13))
 
 
 def written_numbers(store):
@@ -34,18 +35,14 @@ def test_writer_keeps_its_offsets_and_dead_letters(release, tmp_path):
 
 
 @pytest.mark.spark
-@pytest.mark.usefixtures("tuned_spark")
-@pytest.mark.sampled(1)
-def test_writer_continues_once_and_its_first_query_stays_fenced(release, tmp_path):
+def test_writer_continues_once_and_its_first_query_stays_fenced(plain_spark, release, tmp_path):
     with_checkpoint = release.unpack("resumed_checkpoint", tmp_path / "kept")
     without_checkpoint = release.unpack("resumed_checkpoint", tmp_path / "lost")
     shutil.rmtree(without_checkpoint / "checkpoint")
 
-    jobs = [f"fenced={with_checkpoint}", f"resumable={with_checkpoint}", f"resumable={without_checkpoint}"]
-    output = run_python("-m", "tests.compat.probes.query", *jobs)
-
-    assert "WriterConflict" in output
+    assert "WriterConflict" in plain_spark.run("fenced", with_checkpoint)
     for directory in (with_checkpoint, without_checkpoint):
+        plain_spark.run("resumable", directory)
         with jjq.open(directory / "store", maintenance=False) as store:
             assert written_numbers(store) == [1, 2, 4, 5, 7, 8, 10]
             assert rejected_numbers(store) == [0, 3, 6, 9]

@@ -5,10 +5,11 @@ import json
 import pytest
 
 import jjq
-from tests.compat.harness import V0_15, run_cli, since
+from tests.compat.cases import releases_since
+from tests.compat.harness import V0_15, run_cli
 from tests.support.stores import assert_intact
 
-pytestmark = pytest.mark.parametrize("release", since(V0_15), ids=str)
+pytestmark = pytest.mark.parametrize("release", releases_since(V0_15))
 
 
 @pytest.fixture(params=["directory", pytest.param("shared", marks=pytest.mark.slow)])

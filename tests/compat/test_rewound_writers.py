@@ -3,10 +3,11 @@
 import pytest
 
 import jjq
-from tests.compat.harness import V0_14, run_python, since
+from tests.compat.cases import releases_since
+from tests.compat.harness import V0_14
 from tests.support.stores import assert_intact
 
-pytestmark = pytest.mark.parametrize("release", since(V0_14), ids=str)
+pytestmark = pytest.mark.parametrize("release", releases_since(V0_14))
 
 
 def numbers(store):
@@ -23,10 +24,9 @@ def test_writer_keeps_its_rewound_offsets(release, tmp_path):
 
 @pytest.mark.spark
 @pytest.mark.exhaustive
-@pytest.mark.usefixtures("tuned_spark")
-def test_only_a_new_checkpoint_continues(release, tmp_path):
+def test_only_a_new_checkpoint_continues(plain_spark, release, tmp_path):
     directory = release.unpack("rewound_checkpoint", tmp_path / "job")
-    output = run_python("-m", "tests.compat.probes.query", f"fenced={directory}", f"resumable={directory}")
-    assert "WriterConflict" in output
+    assert "WriterConflict" in plain_spark.run("fenced", directory)
+    plain_spark.run("resumable", directory)
     with jjq.open(directory / "store", maintenance=False) as store:
         assert numbers(store) == [1, 2, 4, 5, 7, 8]

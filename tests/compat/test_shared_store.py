@@ -6,14 +6,15 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from tests.compat.harness import V0_2, broker, run_python, since
+from tests.compat.cases import every_release_since, releases_since
+from tests.compat.harness import V0_2, broker, run_python
 from tests.compat.recordings import assert_compatible
 from tests.support.shared import LARGE, values
 
 pytestmark = pytest.mark.slow
 
 
-@pytest.fixture(params=since(V0_2), ids=str)
+@pytest.fixture(params=releases_since(V0_2))
 def release(request):
     return request.param
 
@@ -23,6 +24,7 @@ def recorded(release, tmp_path, database, bucket) -> str:
     return release.restore("shared_store", tmp_path, database, bucket)
 
 
+@pytest.mark.parametrize("release", every_release_since(V0_2))
 def test_a_recorded_store_can_be_read_and_continued(recorded):
     with jjq.open(recorded, read_only=True) as store:  # the upgrade is a write, so it ends a restored store's segments
         assert store.verify().ok
@@ -44,7 +46,6 @@ def test_a_recorded_store_can_be_read_and_continued(recorded):
         assert store.maintain().errors == store.verify().problems == []
 
 
-@pytest.mark.sampled(5)
 def test_roles_keep_their_privileges_after_the_upgrade(recorded, database):
     writer, reader = f"{database.name}_app", f"{database.name}_analyst"
     database.sql(

@@ -7,8 +7,9 @@ import pyarrow as pa
 import pytest
 
 import jjq
+from tests.compat.cases import every_release_since, releases_since
 from tests.compat.harness import (
-    RELEASES,
+    V0_1,
     V0_3,
     V0_4,
     V0_5,
@@ -18,19 +19,18 @@ from tests.compat.harness import (
     Release,
     broker,
     run_cli,
-    run_python,
-    since,
 )
 from tests.compat.probes import connector, http
 from tests.compat.probes.store import observe
 from tests.compat.recordings import assert_compatible
+from tests.compat.spark_process import SparkProcess
 from tests.support.readers import close_stores
-from tests.support.tiers import by_tier
 
+every_release = pytest.mark.parametrize("release", every_release_since(V0_1))
 LOG_VALUES = [b"\xff%d" % number for number in range(9)]
 
 
-@pytest.fixture(params=RELEASES, ids=str)
+@pytest.fixture(params=releases_since(V0_1))
 def release(request: pytest.FixtureRequest) -> Release:
     return request.param
 
@@ -44,7 +44,7 @@ def column(store: jjq.Store, topic: str, name: str) -> list:
     return store.topic(topic).read().read_all()[name].to_pylist()
 
 
-@pytest.mark.slow
+@every_release
 def test_store_opens_with_all_its_contents(tmp_path: Path, release: Release) -> None:
     found = observe(tmp_path, release)
     assert_compatible("store", found, release)
@@ -52,13 +52,12 @@ def test_store_opens_with_all_its_contents(tmp_path: Path, release: Release) -> 
     assert {state for state, _, _ in found["segments of log"]} == {"sealed", "rolled", "active"}
 
 
-@pytest.mark.slow
 def test_store_opens_read_only(path: Path) -> None:
     with jjq.open(path, read_only=True) as store:
         assert column(store, "log", "value") == LOG_VALUES
 
 
-@pytest.mark.slow
+@every_release
 def test_store_accepts_writes_and_maintenance(path: Path, release: Release) -> None:
     assert json.loads((path / "jjq.json").read_text())["format"] == (1 if release < V0_18 else 3)
     with jjq.open(path, maintenance=False) as store:
@@ -84,7 +83,6 @@ def test_catalog_can_be_rebuilt_from_released_files(path: Path) -> None:
         assert sorted(column(store, "orders", "number")) == list(range(2**60, 2**60 + 7))
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.slow
 def test_released_token_keeps_its_rights(path: Path) -> None:
     token = path.with_name("token").read_text()
@@ -107,6 +105,7 @@ def numbers(directory: Path, topic: str) -> list[int]:
         return sorted(column(store, topic, "number"))
 
 
+@every_release
 def test_reader_repeats_a_micro_batch_and_reads_on_from_released_offsets(tmp_path: Path, release: Release) -> None:
     logs = (release.unpack("checkpoint", tmp_path) / "checkpoint/offsets").glob("[0-9]")
     first_end, last_end = (json.loads(path.read_text().splitlines()[-1]) for path in sorted(logs))
@@ -122,50 +121,81 @@ def test_reader_repeats_a_micro_batch_and_reads_on_from_released_offsets(tmp_pat
         close_stores()
 
 
-@pytest.mark.spark
-@pytest.mark.usefixtures("tuned_spark")
-def test_query_resumes_from_released_checkpoint_exactly_once(tmp_path: Path) -> None:
-    jobs = {}  # One Spark session serves all releases.
-    for state in by_tier(default=["crashed"], full=["crashed", "stopped"]):
-        found = {each.unpack("checkpoint", tmp_path / f"{state}-{each}"): "sink" for each in RELEASES}
-        for release in since(V0_4):
-            found[release.unpack("catalog_checkpoint", tmp_path / f"{state}-catalog-{release}")] = "catalog"
-        for release in since(V0_7):
-            found[release.unpack("spark_4_0_checkpoint", tmp_path / f"{state}-4.0-{release}")] = "catalog"
-        for release in by_tier(default=[], full=since(V0_5)):
-            found[release.unpack("txn_checkpoint", tmp_path / f"{state}-txn-{release}")] = "txn"
-        for release in by_tier(default=[], full=since(V0_3)):
-            found[release.unpack("batches_checkpoints", tmp_path / f"{state}-batches-{release}") / "stopped"] = (
-                "write_batches"
-            )
-        for directory in found:
-            assert numbers(directory, "sink") == list(range(8))
-            if state == "crashed":  # Without this entry, Spark repeats a micro-batch that has been written.
-                (directory / "checkpoint/commits/1").unlink()
-        jobs |= found
-    for release in since(V0_3):
-        interrupted = release.unpack("batches_checkpoints", tmp_path / f"batches-{release}") / "interrupted"
-        assert (numbers(interrupted, "sink"), numbers(interrupted, "copy")) == ([0, 1, 2, 3, 4, 6], list(range(8)))
-        jobs[interrupted] = "write_batches"
-    run_python("-m", "tests.compat.probes.query", *(f"{job}={directory}" for directory, job in jobs.items()))
-    for directory, job in jobs.items():
-        for topic in ("sink", "copy") if job == "write_batches" else ("sink",):
-            assert numbers(directory, topic) == list(range(10)), (directory, topic)
+def assert_resumes_exactly_once(spark: SparkProcess, job: str, directory: Path, state: str) -> None:
+    assert numbers(directory, "sink") == list(range(8))
+    if state == "crashed":  # Without this entry, Spark repeats a micro-batch that has been written.
+        (directory / "checkpoint/commits/1").unlink()
+    spark.run(job, directory)
+    assert numbers(directory, "sink") == list(range(10))
+
+
+@pytest.fixture(params=["crashed", pytest.param("stopped", marks=pytest.mark.exhaustive)])
+def state(request: pytest.FixtureRequest) -> str:
+    return request.param
 
 
 @pytest.mark.spark
-@pytest.mark.usefixtures("tuned_spark")
-@pytest.mark.sampled(1)
-@pytest.mark.parametrize("release", since(V0_6), ids=str)
-def test_ordered_replay_and_feed_resume_from_released_checkpoints(tmp_path: Path, release: Release) -> None:
-    replay, feed = (release.unpack(f"{name}_checkpoint", tmp_path / name) for name in ("ordered", "feed"))
+@pytest.mark.parametrize("kind", ["plain_spark", "registered_spark"])
+def test_sink_resumes_exactly_once(request, kind: str, tmp_path: Path, release: Release, state: str) -> None:
+    assert_resumes_exactly_once(request.getfixturevalue(kind), "sink", release.unpack("checkpoint", tmp_path), state)
+
+
+@pytest.mark.spark
+@pytest.mark.parametrize("release", releases_since(V0_4))
+def test_catalog_s_stream_resumes_exactly_once(registered_spark, tmp_path: Path, release: Release, state: str) -> None:
+    assert_resumes_exactly_once(registered_spark, "catalog", release.unpack("catalog_checkpoint", tmp_path), state)
+
+
+@pytest.mark.spark
+@pytest.mark.parametrize("release", releases_since(V0_7))
+def test_stream_of_spark_4_0_resumes_exactly_once(
+    registered_spark, tmp_path: Path, release: Release, state: str
+) -> None:
+    assert_resumes_exactly_once(registered_spark, "catalog", release.unpack("spark_4_0_checkpoint", tmp_path), state)
+
+
+@pytest.mark.spark
+@pytest.mark.parametrize("release", releases_since(V0_5))
+def test_txn_app_id_resumes_exactly_once(registered_spark, tmp_path: Path, release: Release, state: str) -> None:
+    assert_resumes_exactly_once(registered_spark, "txn", release.unpack("txn_checkpoint", tmp_path), state)
+
+
+@pytest.mark.spark
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("release", releases_since(V0_3))
+def test_write_batches_resumes_exactly_once(plain_spark, tmp_path: Path, release: Release, state: str) -> None:
+    directory = release.unpack("batches_checkpoints", tmp_path) / "stopped"
+    assert_resumes_exactly_once(plain_spark, "write_batches", directory, state)
+    assert numbers(directory, "copy") == list(range(10))
+
+
+@pytest.mark.spark
+@pytest.mark.parametrize("release", releases_since(V0_3))
+def test_write_batches_completes_an_interrupted_micro_batch(registered_spark, tmp_path: Path, release: Release) -> None:
+    directory = release.unpack("batches_checkpoints", tmp_path) / "interrupted"
+    assert (numbers(directory, "sink"), numbers(directory, "copy")) == ([0, 1, 2, 3, 4, 6], list(range(8)))
+    registered_spark.run("write_batches", directory)
+    assert numbers(directory, "sink") == numbers(directory, "copy") == list(range(10))
+
+
+@pytest.mark.spark
+@pytest.mark.parametrize("release", releases_since(V0_6))
+def test_ordered_replay_resumes_in_its_backlog(plain_spark, tmp_path: Path, release: Release) -> None:
+    replay = release.unpack("ordered_checkpoint", tmp_path)
     assert 0 < len(numbers(replay, "sink")) < 12
-    (feed / "checkpoint/commits/1").unlink()
-    run_python("-m", "tests.compat.probes.query", f"replay={replay}", f"feed={feed}")
+    plain_spark.run("replay", replay)
     with jjq.open(replay / "store", maintenance=False) as store:
         copied = sorted(zip(column(store, "sink", "batch"), column(store, "sink", "number"), strict=True))
     assert [number for _, number in copied] == list(range(20))
     assert copied[-1][0] > 3
+
+
+@pytest.mark.spark
+@pytest.mark.parametrize("release", releases_since(V0_6))
+def test_feed_resumes_exactly_once(plain_spark, tmp_path: Path, release: Release) -> None:
+    feed = release.unpack("feed_checkpoint", tmp_path)
+    (feed / "checkpoint/commits/1").unlink()
+    plain_spark.run("feed", feed)
     with jjq.open(feed / "store", maintenance=False) as store:
         changes = list(zip(column(store, "sink", "change"), column(store, "sink", "number"), strict=True))
     assert changes == [

@@ -5,11 +5,12 @@ import pytest
 
 import jjq
 from jjq import recovery
-from tests.compat.harness import V0_4, since
+from tests.compat.cases import releases_since
+from tests.compat.harness import V0_4
 from tests.support.stores import assert_intact
 
 
-@pytest.fixture(params=since(V0_4), ids=str)
+@pytest.fixture(params=releases_since(V0_4))
 def release(request):
     return request.param
 

@@ -10,6 +10,8 @@ from pyspark_jjq import DefaultSource
 from tests.compat.harness import V0_17
 from tests.support.readers import adapter_stream, advance, close_stores, rows, stream
 
+pytestmark = pytest.mark.slow
+
 PROGRAM = """
 import json, sys, jjq
 from pyspark_jjq import DefaultSource

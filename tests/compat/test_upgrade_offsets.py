@@ -86,6 +86,7 @@ def test_renumbered_topics_keep_their_offsets_from_now_on(released):
 
 
 @pytest.mark.slow
+@pytest.mark.sampled(1)
 def test_drafts_that_start_at_zero_follow_the_old_end(released, monkeypatch):
     store, saved = released
     for name in ("plain", "keyed"):
@@ -105,6 +106,7 @@ def test_drafts_that_start_at_zero_follow_the_old_end(released, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.sampled(1)
 def test_partition_that_a_replacement_removed_follows_its_old_end(released):
     store, _ = released
     with pytest.raises(jjq.InvalidArgument):

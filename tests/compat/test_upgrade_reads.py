@@ -6,6 +6,8 @@ import pytest
 import jjq
 from tests.compat.harness import V0_17
 
+pytestmark = pytest.mark.slow
+
 PROGRAM = """
 import sys, time, jjq
 with jjq.open(sys.argv[1], maintenance=False) as store:

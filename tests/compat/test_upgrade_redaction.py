@@ -1,5 +1,7 @@
 """A redaction reaches the dead letters that release 0.17.0 wrote."""
 
+import pytest
+
 import jjq
 from tests.compat.harness import V0_17
 from tests.support.redaction import (
@@ -7,6 +9,8 @@ from tests.support.redaction import (
     files_with,
     short_recheck,  # noqa: F401
 )
+
+pytestmark = pytest.mark.slow
 
 PROGRAM = """
 import sys, jjq

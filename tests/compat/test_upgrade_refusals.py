@@ -5,6 +5,8 @@ import pytest
 import jjq
 from tests.compat.harness import V0_17
 
+pytestmark = pytest.mark.slow
+
 WRITE_STORE = """
 import sys, jjq
 

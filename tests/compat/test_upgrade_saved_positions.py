@@ -12,6 +12,8 @@ from tests.support.delta import exported, streamed
 from tests.support.http import http_serving
 from tests.support.skipping_streams import drain, skipping
 
+pytestmark = pytest.mark.slow
+
 # Each reader has the rows 0 to 3 of `t`, and lacks 4 and 5. The delete then moves the rows 2 to 5 to the offsets 0 to 3.
 PROGRAM = """
 import json, sys, jjq, pyarrow as pa

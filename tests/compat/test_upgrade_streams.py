@@ -8,6 +8,8 @@ import jjq
 from tests.compat.harness import V0_17
 from tests.support.readers import advance, close_stores, rows, stream
 
+pytestmark = pytest.mark.slow
+
 PROGRAM = """
 import json, sys, jjq
 from pyspark_jjq import DefaultSource

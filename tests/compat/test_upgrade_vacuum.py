@@ -9,6 +9,8 @@ from tests.support.kafka import batch, kafka_serving
 from tests.support.kafka_admin import Admin
 from tests.support.tables import files_with
 
+pytestmark = pytest.mark.slow
+
 MAX_LAG = "max.compaction.lag.ms"
 PROGRAM = """
 import sys, jjq

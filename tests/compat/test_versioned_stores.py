@@ -5,12 +5,13 @@ import json
 import pytest
 
 import jjq
-from tests.compat.harness import V0_8, run_python, since
+from tests.compat.cases import releases_since
+from tests.compat.harness import V0_8
 from tests.compat.keyed_fixture import serving
 from tests.compat.versioned_fixture import MEMBER
 from tests.support.stores import assert_intact
 
-pytestmark = pytest.mark.parametrize("release", since(V0_8), ids=str)
+pytestmark = pytest.mark.parametrize("release", releases_since(V0_8))
 
 
 @pytest.fixture(params=["directory", pytest.param("shared", marks=pytest.mark.slow)])
@@ -42,6 +43,7 @@ def test_versions_can_be_listed_read_and_restored(release, location, tmp_path):
         assert numbers(store.restore_topic("source", version=history[-2][0])) == [1, 2]
 
 
+@pytest.mark.sampled(2, each="release")
 def test_member_of_a_consumer_group_continues(location):
     with serving(location) as broker:
         wire = broker.wire()
@@ -54,10 +56,11 @@ def test_member_of_a_consumer_group_continues(location):
 
 
 @pytest.mark.spark
-@pytest.mark.usefixtures("tuned_spark")
-@pytest.mark.sampled(1)
-def test_view_default_and_stream_continue(location, tmp_path):
-    viewed = run_python("-m", "tests.compat.versioned_fixture", "continue", location, tmp_path / "fixture")
-    assert json.loads(viewed.splitlines()[-1]) == [[4, None], [5, "plain"]]
+@pytest.mark.sampled(2, each="release")
+def test_view_default_and_stream_continue(registered_spark, location, tmp_path):
+    viewed = registered_spark.call(
+        "tests.compat.versioned_fixture:insert_and_copy", str(location), tmp_path / "fixture"
+    )
+    assert viewed == [(4, None), (5, "plain")]
     with jjq.open(location, maintenance=False) as store:
         assert numbers(store.topic("sink")) == [1, 2, 3, 4, 5]

@@ -7,11 +7,12 @@ import pytest
 
 import jjq
 from jjq import recovery
-from tests.compat.harness import V0_2, Release, since
+from tests.compat.cases import releases_since
+from tests.compat.harness import V0_2, Release
 
 
 @pytest.mark.parametrize("rebuilt", [False, True])
-@pytest.mark.parametrize("release", since(V0_2), ids=str)
+@pytest.mark.parametrize("release", releases_since(V0_2))
 def test_recorded_topic_keeps_its_values_and_key_placement(tmp_path: Path, release: Release, rebuilt: bool) -> None:
     path = release.unpack("widened_topic", tmp_path) / "store"
     if rebuilt:

@@ -1,15 +1,14 @@
-"""Spark jobs that copy the topic `source`. Each argument is `JOB=DIRECTORY`, with a store and a checkpoint in it."""
+"""Spark jobs that copy the topic `source`. Each takes a directory with a store and a checkpoint in it."""
 
 import contextlib
 import functools
-import os
-import sys
 from pathlib import Path
 
 from pyspark.errors import PySparkException, StreamingQueryException
 from pyspark.sql import DataFrame, SparkSession
 
 import pyspark_jjq
+from tests.compat.spark_process import with_catalog
 
 
 def with_sink(rows: DataFrame, store: str, checkpoint: str) -> None:
@@ -41,10 +40,8 @@ def with_txn_app_id(rows: DataFrame, store: str, checkpoint: str) -> None:
     writer.start(checkpointLocation=checkpoint).awaitTermination()
 
 
-def with_catalog(rows: DataFrame, store: str, checkpoint: str) -> None:
-    """Reads and writes tables. Each store needs a new session, because Spark keeps a catalog once it is loaded."""
-    spark = rows.sparkSession.newSession()
-    pyspark_jjq.register_catalog(spark, "jjq", path=store)
+def with_tables(rows: DataFrame, store: str, checkpoint: str) -> None:
+    spark = with_catalog(rows.sparkSession, store)
     writer = spark.readStream.options(maxOffsetsPerTrigger=4).table("jjq.source").writeStream
     writer.trigger(availableNow=True).toTable("jjq.sink", checkpointLocation=checkpoint).awaitTermination()
 
@@ -84,12 +81,13 @@ def with_resumable_writer(rows: DataFrame, store: str, checkpoint: str) -> None:
     writer.trigger(availableNow=True).start(store, checkpointLocation=checkpoint).awaitTermination()
 
 
-def with_fenced_writer(rows: DataFrame, store: str, checkpoint: str) -> None:
-    """Prints the error of a query whose writer another query has resumed."""
+def with_fenced_writer(rows: DataFrame, store: str, checkpoint: str) -> str | None:
+    """Returns the error of a query whose writer another query has resumed."""
     try:
         with_resumable_writer(rows, store, str(Path(checkpoint).with_name("fenced_checkpoint")))
     except StreamingQueryException as error:
-        print(error)
+        return str(error)
+    return None
 
 
 def _with_days(rows: DataFrame) -> DataFrame:
@@ -100,15 +98,13 @@ def with_partition_columns(rows: DataFrame, store: str, checkpoint: str) -> None
     """Streams into `sink` with the option partitionedBy, and copies that table to `by_time`, which has days(ts)."""
     writer = _with_days(rows).writeStream.format("jjq").options(topic="sink", partitionedBy="day")
     writer.trigger(availableNow=True).start(store, checkpointLocation=checkpoint).awaitTermination()
-    spark = rows.sparkSession.newSession()
-    pyspark_jjq.register_catalog(spark, "jjq", path=store)
+    spark = with_catalog(rows.sparkSession, store)
     spark.sql("CREATE TABLE IF NOT EXISTS jjq.by_time PARTITIONED BY (days(ts)) AS SELECT * FROM jjq.sink")
 
 
 def with_backfills(rows: DataFrame, store: str, checkpoint: str) -> None:
     """Replaces the second day of both partitioned tables with the number 3 alone."""
-    spark = rows.sparkSession.newSession()
-    pyspark_jjq.register_catalog(spark, "jjq", path=store)
+    spark = with_catalog(rows.sparkSession, store)
     for table in ("jjq.sink", "jjq.by_time"):
         _with_days(spark.sql("SELECT 3L AS number")).writeTo(table).overwritePartitions()
 
@@ -129,31 +125,29 @@ def after_register(rows: DataFrame, store: str, checkpoint: str, columns: tuple[
 
 def with_backfill(rows: DataFrame, store: str, checkpoint: str) -> None:
     """Overwrites `sink` dynamically with the number 3, which belongs to the second day."""
-    spark = rows.sparkSession.newSession()
-    pyspark_jjq.register_catalog(spark, "jjq", path=store)
+    spark = with_catalog(rows.sparkSession, store)
     _with_days(spark.sql("SELECT 3L AS number")).writeTo("jjq.sink").overwritePartitions()
 
 
-def with_refused_backfill(rows: DataFrame, store: str, checkpoint: str) -> None:
-    """Prints the error of a dynamic overwrite."""
+def with_refused_backfill(rows: DataFrame, store: str, checkpoint: str) -> str | None:
+    """Returns the error of a dynamic overwrite."""
     try:
         with_backfill(rows, store, checkpoint)
     except PySparkException as error:
-        print(error)
+        return str(error)
+    return None
 
 
 def with_further_partition_column(rows: DataFrame, store: str, checkpoint: str) -> None:
     """Streams with `partitionBy("day", "ts")` into a table that declares only `day`."""
-    spark = rows.sparkSession.newSession()
-    pyspark_jjq.register_catalog(spark, "jjq", path=store)
+    spark = with_catalog(rows.sparkSession, store)
     spark.sql("CREATE TABLE IF NOT EXISTS jjq.sink (number BIGINT, day BIGINT, ts TIMESTAMP) PARTITIONED BY (day)")
     after_register(rows, store, checkpoint, ("day", "ts"))
 
 
 def with_named_backfill(rows: DataFrame, store: str, checkpoint: str) -> None:
     """Replaces the row of the number 3 with the number 30, by both of the stream's partition columns."""
-    spark = rows.sparkSession.newSession()
-    pyspark_jjq.register_catalog(spark, "jjq", path=store)
+    spark = with_catalog(rows.sparkSession, store)
     backfill = _with_days(spark.sql("SELECT 3L AS number")).selectExpr("30L AS number", "day", "ts")
     backfill.writeTo("jjq.sink").option("partitionedBy", "day,ts").overwritePartitions()
 
@@ -229,7 +223,7 @@ JOBS = {
     "feed": with_change_feed,
     "replay": in_order_of_time,
     "interrupted_replay": functools.partial(in_order_of_time, fail_in_batch=2),
-    "catalog": with_catalog,
+    "catalog": with_tables,
     "sink": with_sink,
     "txn": with_txn_app_id,
     "write_batches": with_write_batches,
@@ -237,21 +231,8 @@ JOBS = {
 }
 
 
-def main(jobs: list[tuple[str, Path]]) -> None:
-    os.environ.update(PYSPARK_PYTHON=sys.executable, SPARK_LOCAL_IP="127.0.0.1")
-    os.chdir(jobs[0][1].parent)  # Spark leaves files in its working directory.
-    settings = {
-        "spark.ui.enabled": "false",
-        "spark.sql.shuffle.partitions": "1",
-        "spark.driver.extraJavaOptions": "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC",
-    }
-    with SparkSession.builder.master("local[1]").config(map=settings).getOrCreate() as spark:
-        for job, directory in jobs:
-            store = str(directory / "store")
-            reader = spark.readStream.format("jjq").options(subscribe="source", subscriber="query")
-            rows = reader.options(startingOffsets="earliest", maxOffsetsPerTrigger=4).load(store)
-            JOBS[job](rows, store, str(directory / "checkpoint"))
-
-
-if __name__ == "__main__":
-    main([(job, Path(directory)) for job, directory in (each.split("=", 1) for each in sys.argv[1:])])
+def run(spark: SparkSession, job: str, directory: Path) -> str | None:
+    store = str(directory / "store")
+    reader = spark.readStream.format("jjq").options(subscribe="source", subscriber="query")
+    rows = reader.options(startingOffsets="earliest", maxOffsetsPerTrigger=4).load(store)
+    return JOBS[job](rows, store, str(directory / "checkpoint"))

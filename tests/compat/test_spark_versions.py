@@ -29,7 +29,7 @@ def test_the_spark_catalog_and_jobs_parts_on_the_long_term_spark(name: str) -> N
 @pytest.mark.parametrize("adapter", ["true", "false"])
 def test_types_filters_and_streams(version: str, adapter: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(ADAPTER_VARIABLE, adapter)
-    options = ["-qs", "--tb=short", "-Wignore", "--noconftest", "-p", "tests.compat.spark_plugin"]
+    options = ["-qs", "--all", "--tb=short", "-Wignore", "--noconftest", "-p", "tests.compat.spark_plugin"]
     output = python_on_spark(version, "-m", "pytest", *options, "tests/spark/test_every_version.py")
     assert f"Spark {version}" in output
     assert " passed" in output
@@ -72,14 +72,16 @@ def test_the_driver_compiles_the_adapter(version: str) -> None:
 @pytest.mark.parametrize("version", ["4.0.0", "4.2.0"])
 def test_lookup(version: str) -> None:
     files = ["tests/spark/test_lookup.py", "tests/spark/test_lookup_programs.py"]
-    output = python("-m", "tests.compat.on_spark", version, "-q", *files)
+    output = python("-m", "tests.compat.on_spark", version, "-q", "--all", *files)
     assert f"Spark {version}" in output
     assert " passed" in output
 
 
 @pytest.mark.parametrize("version", ["4.0.0", "4.2.0"])
 def test_merge_by_keys(version: str) -> None:
-    files = ["tests/spark/test_catalog_merges.py", "tests/spark/test_catalog_merge_sources.py"]
+    files = [
+        f"tests/spark/test_{name}.py" for name in ("catalog_merges", "catalog_merge_sources", "connect", "executors")
+    ]
     output = python("-m", "tests.compat.on_spark", version, "-q", "--all", *files)
     assert f"Spark {version}" in output
     assert " passed" in output
@@ -96,7 +98,7 @@ def test_what_the_adapter_adds_to_the_format_on_the_oldest_spark() -> None:
 @pytest.mark.parametrize("adapter", ["true", "false"])
 def test_progress_and_keyed_reads_on_the_oldest_spark(adapter: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(ADAPTER_VARIABLE, adapter)
-    options = ["-qs", "--tb=short", "-Wignore", "--noconftest", "-p", "tests.compat.spark_plugin"]
+    options = ["-qs", "--all", "--tb=short", "-Wignore", "--noconftest", "-p", "tests.compat.spark_plugin"]
     files = [f"tests/spark/test_{name}.py" for name in ("async_progress", "keyed_reads")]
     output = python_on_spark("4.0.0", "-m", "pytest", *options, *files)
     assert "Spark 4.0.0" in output

@@ -18,6 +18,7 @@ from jjq import cli
 from pyspark_jjq import jobs
 from spark_jobs import archive, ingest, mirror, replay, route
 from tests.support.stores import assert_intact
+from tests.support.unreadable import denied
 
 NUMBERS = pa.schema([("n", pa.int64())])
 
@@ -311,3 +312,13 @@ def test_archive_output_can_be_a_path_or_a_uri(tmp_path: Path, monkeypatch: pyte
     ):
         words = ["--store", "s", "--topic", "t", "--checkpoint", "c", "--output", text]
         assert archive.parser().parse_args(words).output == place
+
+
+def test_archive_does_not_take_an_unreadable_checkpoint_for_a_new_one(spark, tmp_path):
+    commits = tmp_path / "checkpoint" / "commits"
+    commits.mkdir(parents=True)
+    (commits / "7").touch()
+    assert archive.last_batch(spark, str(commits)) == 7
+    assert archive.last_batch(spark, str(tmp_path / "missing")) == -1
+    with denied(commits.parent), pytest.raises(PermissionError):
+        archive.last_batch(spark, commits.as_uri())

@@ -15,7 +15,7 @@ from tests.compat import recordings
 from tests.compat.harness import LATEST, Release, release_named, run_python
 
 FIXTURES = {
-    f"{name}.tar.xz": f"fixtures:write_{name}"
+    f"{name}.tar.xz": f"{'checkpoint_fixtures' if 'checkpoint' in name else 'fixtures'}:write_{name}"
     for name in (
         *("store", "checkpoint", "cold_store", "widened_topic", "shared_store"),
         *("batches_checkpoints", "keyed_store", "keyed_shared_store", "packed_store"),

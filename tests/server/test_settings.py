@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-import jjq
 from jjq.cli.serve import serve
 from jjq.errors import InvalidArgument, StoreError
 from jjq.pipe_settings import REGISTRY_TOKEN, REGISTRY_USER_INFO
@@ -254,7 +253,7 @@ def test_pod_probes_existing_routes_and_runs_as_the_image_user() -> None:
     image = (ROOT / "conf" / "Containerfile").read_text(encoding="utf-8")
     assert f"USER {pod['securityContext']['runAsUser']}\n" in image
     assert f"--gid {pod['securityContext']['runAsGroup']} jjq" in image
-    assert container["image"] == f"jjq:{jjq.__version__}"
+    assert container["image"] == "jjq:VERSION"  # the version is in one file, and users set the name of their image
     assert f"EXPOSE {' '.join(str(each['containerPort']) for each in container['ports'])}\n" in image
 
 

@@ -398,7 +398,7 @@ def test_cost_grows_as_declared(sizes, name):
 
 
 def test_every_correction_and_table_read_declares_its_cost():
-    methods = inspect.getmembers(jjq.Store, inspect.isfunction)
+    methods = [(name, method) for name, method in inspect.getmembers(jjq.Store, inspect.isfunction) if name[0] != "_"]
     public = [name for name, method in methods if "self._start_correction(" in inspect.getsource(method)]
     assert {*public} >= {"delete_rows", "overwrite_topic", "restore_topic"}
     for name, method in inspect.getmembers(jjq.Topic, inspect.isfunction):

@@ -8,11 +8,14 @@ import os
 from typing import Any
 
 from jjq.api.backend import Backend
-from jjq.base.imports import late_import
+from jjq.base.extras import MissingExtra
+from jjq.base.imports import hide_lazy_imports, late_import
 from jjq.base.urls import is_database_url
 from jjq.errors import InvalidArgument
 from jjq.system import posix
 lazy from jjq.storage.contracts import Storage
+
+__dir__ = hide_lazy_imports(globals())
 
 # What each kind of store, and the reads and writes of Spark, would import on first use.
 _EVERY_STORE = ("pyarrow.compute", "jjq.store", "jjq.plans.corrections")
@@ -79,7 +82,7 @@ def preload(*kinds: str) -> None:
     _silence_grpc()
     with late_import():
         for name in (*_EVERY_STORE, *(*_PRELOADED[kind] for kind in kinds or _PRELOADED)):
-            with contextlib.suppress(ImportError):
+            with contextlib.suppress(ImportError, MissingExtra):
                 importlib.import_module(name)
 
 

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from jjq.base import filesystem
+from jjq.base.imports import hide_lazy_imports
 from jjq.base.names import visible_name
 from jjq.base.urls import is_database_url
 from jjq.directory import layout
@@ -42,6 +43,8 @@ from jjq.system.scratch import ScratchDirectory
 lazy from jjq.postgres import sql
 lazy from jjq.postgres.importing import StoreImport
 lazy from jjq.postgres.storage import PostgresStorage
+
+__dir__ = hide_lazy_imports(globals())
 
 ORIGINAL_IDENTITY = "jjq.json.original"
 

@@ -5,6 +5,7 @@ from functools import partial
 from pathlib import Path
 
 from jjq.base.checks import check_bool
+from jjq.base.imports import hide_lazy_imports
 from jjq.base.urls import is_database_url, without_password
 from jjq.directory.backup import run
 from jjq.directory.repair.directory import DirectoryRepair
@@ -21,6 +22,8 @@ from jjq.storage.context import Context
 from jjq.store import Store
 from jjq.system import files
 lazy from jjq.postgres.repair import repair as repair_shared
+
+__dir__ = hide_lazy_imports(globals())
 
 
 def backup(

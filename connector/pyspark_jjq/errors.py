@@ -6,7 +6,10 @@ from collections.abc import Callable
 from contextlib import ContextDecorator
 from types import TracebackType
 
+from jjq.base.imports import hide_lazy_imports
 lazy from jjq import JjqError
+
+__dir__ = hide_lazy_imports(globals())
 
 _WORKER_PREFIX = "PYTHON_WORKER_FACTORY_"  # of the variables that Spark sets for its workers, but not for a driver
 

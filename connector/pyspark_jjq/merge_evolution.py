@@ -12,6 +12,10 @@ from typing import Any
 lazy from pyspark.sql.connect.merge import MergeIntoWriter as ConnectWriter
 lazy from pyspark.sql.merge import MergeIntoWriter
 
+from jjq.base.imports import hide_lazy_imports
+
+__dir__ = hide_lazy_imports(globals())
+
 _WITH_EVOLUTION = "jjq-merge-with-evolution"
 _WITHOUT_EVOLUTION = "jjq-merge-without-evolution"
 _TAG_ATTRIBUTE = "_jjq_tag"

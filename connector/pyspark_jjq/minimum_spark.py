@@ -2,7 +2,10 @@
 
 lazy import pyspark
 
+from jjq.base.imports import hide_lazy_imports
 lazy from jjq import InvalidArgument
+
+__dir__ = hide_lazy_imports(globals())
 
 
 def require_spark_4() -> None:

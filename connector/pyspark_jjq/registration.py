@@ -19,6 +19,7 @@ lazy from pyspark.errors import AnalysisException
 lazy from pyspark.sql import SparkSession
 lazy from pyspark.sql.udf import _wrap_function
 
+from jjq.base.imports import hide_lazy_imports
 from pyspark_jjq.minimum_spark import require_spark_4
 lazy from jjq import InvalidArgument
 lazy from pyspark_jjq.adapter.jar import cached_jar, installed_jar, is_outdated, release_of
@@ -30,6 +31,8 @@ lazy from pyspark_jjq.options.parse import to_local_path, with_named_address
 lazy from pyspark_jjq.source import AdapterSource, DefaultSource
 lazy from pyspark_jjq.stream_partitioning import wrap_stream_writer
 lazy from pyspark_jjq.versions import SPARK
+
+__dir__ = hide_lazy_imports(globals())
 
 log = logging.getLogger("jjq.spark")
 

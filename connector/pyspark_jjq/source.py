@@ -12,6 +12,7 @@ from pyspark.sql.datasource import (
 )
 from pyspark.sql.types import StructType
 
+from jjq.base.imports import hide_lazy_imports
 from pyspark_jjq.errors import is_spark_worker, message_first
 lazy from jjq import InvalidArgument, JjqError, Topic
 lazy from pyspark_jjq import versions
@@ -32,6 +33,8 @@ lazy from pyspark_jjq.session_tables import (
 )
 lazy from pyspark_jjq.stores import open_topics
 lazy from pyspark_jjq.write.writer import BatchWriter, StreamWriter
+
+__dir__ = hide_lazy_imports(globals())
 
 
 class DefaultSource(DataSource):

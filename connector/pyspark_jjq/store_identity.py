@@ -3,8 +3,11 @@
 import os
 
 from jjq import Store
+from jjq.base.imports import hide_lazy_imports
 from jjq.system.platform import boot_id
 lazy from jjq.engine.maintenance.scheduler import MaintenanceScheduler
+
+__dir__ = hide_lazy_imports(globals())
 
 
 def file_identity(path: str) -> tuple[str, int, int] | None:

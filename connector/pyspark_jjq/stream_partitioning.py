@@ -14,6 +14,10 @@ from typing import Any
 lazy from pyspark.sql.connect.streaming.readwriter import DataStreamWriter as ConnectWriter
 lazy from pyspark.sql.streaming.readwriter import DataStreamWriter
 
+from jjq.base.imports import hide_lazy_imports
+
+__dir__ = hide_lazy_imports(globals())
+
 # A private write option: a JSON list, which is empty without partitionBy. The parser of options ignores this prefix.
 STREAM_COLUMNS_OPTION = "kafka.jjq.partitionby"
 

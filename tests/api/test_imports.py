@@ -3,12 +3,14 @@
 import ast
 import contextlib
 import json
+import re
+import sys
 from pathlib import Path
 
 import pytest
 
 import jjq
-from tests.compat.harness import broker, run_python
+from tests.compat.harness import ROOT, broker, run_python
 
 EMBEDDED = ("jjq.engine", "jjq.catalog.base", "jjq.directory.storage", "sqlite3")
 REMOTE = ("jjq.client.connection", "pyarrow.flight")
@@ -65,7 +67,7 @@ def test_a_command_loads_no_other_command(tmp_path):
 
 def test_spark_finds_the_data_source_without_loading_arrow():
     plain, found = modules_after("import pyspark_jjq", "pyspark_jjq.DefaultSource")
-    assert not plain & {"pyarrow", "pyspark", "jjq"}
+    assert not plain & {"pyarrow", "pyspark"}
     assert not found & {"jjq.store", "pyspark_jjq.read", "pyspark_jjq.write"}
 
 
@@ -226,7 +228,7 @@ def test_first_use_with_a_frozen_clock_keeps_the_real_date_classes(tmp_path):
     assert run_python("-c", FROZEN, tmp_path) == "2020-01-02\n"
 
 
-# freezegun reads every attribute of every module while it has replaced the clock, and so resolves the lazy imports.
+# A lazy import may be resolved while freezegun has replaced the clock.
 # It later restores the modules' globals, but not what a module has put in a table, a default or a class.
 LOADED_WHILE_FROZEN = """
 import datetime, gc, importlib, pkgutil, sys, time, types
@@ -254,7 +256,7 @@ def has_fake(value, depth=0):
     return any(has_fake(part, depth + 1) for part in gc.get_referents(value))
 
 for module in map(importlib.import_module, names):
-    for name in dir(module):
+    for name in list(vars(module)):
         value = getattr(module, name)
         is_own = not isinstance(value, type | types.FunctionType) or value.__module__ == module.__name__
         if is_own and not name.startswith("__") and has_fake(value):
@@ -267,8 +269,56 @@ def test_every_lazy_import_resolves_and_no_module_keeps_a_frozen_clock():
     assert run_python("-c", LOADED_WHILE_FROZEN) == ""
 
 
+# Each round reads the modules as freezegun does when it starts. pandas crashes the process if it loads at that time.
+LIBRARIES_LOADED_WHILE_FROZEN = """
+import datetime, sys
+from unittest import mock
+import pyspark.sql, pyspark_jjq
+
+fakes = {name: type("Fake", (getattr(datetime, name),), {}) for name in ("date", "datetime")}
+libraries = set()
+
+class Recorder:
+    def find_spec(self, name, path=None, target=None):
+        if datetime.date is fakes["date"] and "." not in name and name not in sys.stdlib_module_names:
+            libraries.add(name)
+            if name == "pandas":
+                raise ImportError(name)
+
+def read_attributes():
+    read_names = set()
+    while names := [name for name in sys.modules if "jjq" in name and name not in read_names]:
+        read_names.update(names)
+        with mock.patch.multiple(datetime, **fakes):
+            for name in names:
+                for attribute in dir(sys.modules[name]):
+                    getattr(sys.modules[name], attribute)
+
+sys.meta_path.insert(0, Recorder())
+read_attributes()
+import jjq.cli, jjq.migration, jjq.recovery
+with jjq.open(sys.argv[1], maintenance=False):
+    read_attributes()
+print(*sorted(libraries))
+"""
+
+
+def test_freezegun_loads_no_library_through_a_lazy_import(tmp_path):
+    assert run_python("-c", LIBRARIES_LOADED_WHILE_FROZEN, tmp_path).split() == []
+
+
+def test_modules_hide_their_lazy_imports():
+    lazy_import = re.compile(r"^lazy (?:from|import) (\w+)", re.MULTILINE)
+    exposing_modules = []
+    for path in (*ROOT.glob("broker/jjq/**/*.py"), *ROOT.glob("connector/**/*.py")):
+        text = path.read_text(encoding="utf-8")
+        if {*lazy_import.findall(text)} - sys.stdlib_module_names and "hide_lazy_imports(globals())" not in text:
+            exposing_modules.append(path.relative_to(ROOT).as_posix())
+    assert exposing_modules == ["connector/pyspark_jjq/__init__.py"]  # it lists the public names
+
+
 WITHOUT_EXTRAS = """
-import contextlib, sys
+import sys
 sys.modules.update(dict.fromkeys(sys.argv[2:]))
 import jjq, jjq.migration, jjq.recovery
 
@@ -294,10 +344,6 @@ with jjq.open(sys.argv[1], maintenance=False) as store:
         except jjq.InvalidArgument as error:
             print(error.message.partition("pip install")[2])
     assert [topic.name for topic in store.topics()] == ["raw", "t"] and topic.count() == 1 and not store.pipes()
-for name, module in list(sys.modules.items()):
-    for attribute in dir(module) if name.startswith("jjq") else ():
-        with contextlib.suppress(ImportError):  # all that freezegun allows
-            getattr(module, attribute)
 """
 
 

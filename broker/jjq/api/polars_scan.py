@@ -9,11 +9,14 @@ from typing import Any
 import pyarrow as pa
 lazy from polars.io.plugins import register_io_source
 
+from jjq.base.imports import hide_lazy_imports
 from jjq.columns.schema import METADATA_TYPES
 from jjq.errors import InvalidArgument, SchemaMismatch
 from jjq.filters.value_lists import sql_of
 from jjq.model import Where
 lazy from jjq.filters.from_polars import to_sql
+
+__dir__ = hide_lazy_imports(globals())
 
 
 def import_polars() -> Any:

@@ -8,9 +8,12 @@ from collections.abc import Iterable, Mapping
 from datetime import timedelta
 from typing import Any
 
+from jjq.base.imports import hide_lazy_imports
 from jjq.base.urls import hide_passwords
 from jjq.errors import InvalidArgument
 lazy from jjq.base.single_columns import unwrap_column
+
+__dir__ = hide_lazy_imports(globals())
 
 MAX_INT = 1 << 62  # fits the catalog's 64-bit integers, even after adding a timestamp
 _FOREVER_S = 1e9  # a timeout above about thirty years means no timeout

@@ -10,8 +10,8 @@ from jjq.errors import InvalidArgument
 _EXTRA_MARKER = re.compile(r"""(?: and )?extra == ["'](?P<name>[\w-]+)["']""")
 
 
-class MissingExtra(InvalidArgument, ImportError):
-    """This process lacks an optional library. Tools that inspect a module's lazy imports expect an ImportError."""
+class MissingExtra(InvalidArgument):
+    """This process lacks an optional library."""
 
 
 def install_advice(*extras: str) -> str:

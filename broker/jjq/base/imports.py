@@ -8,7 +8,9 @@ import contextlib
 import datetime as dt
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from types import LazyImportType
+from typing import Any
 
 from jjq.base.forks import register_at_fork
 
@@ -33,6 +35,15 @@ def late_import() -> Iterator[None]:
                 stack.callback(setattr, module, name, getattr(module, name))
                 setattr(module, name, real_object)
         yield
+
+
+def hide_lazy_imports(namespace: dict[str, Any]) -> Callable[[], list[str]]:
+    """Return the `__dir__` of a module that has lazy imports from outside the standard library.
+
+    freezegun reads every name that `dir` lists, and so would load those modules while it has replaced the date classes.
+    pandas crashes then, and other libraries keep the replaced classes for good.
+    """
+    return lambda: [name for name, value in namespace.copy().items() if not isinstance(value, LazyImportType)]
 
 
 def _after_fork_in_parent() -> None:

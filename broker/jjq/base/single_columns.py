@@ -9,7 +9,10 @@ from typing import Any
 
 lazy import pyarrow as pa
 
+from jjq.base.imports import hide_lazy_imports
 from jjq.errors import InvalidArgument
+
+__dir__ = hide_lazy_imports(globals())
 
 _PLAIN_COLLECTIONS = frozenset({list, tuple, set, frozenset, range, dict, str, bytes})
 

@@ -4,8 +4,11 @@ import contextlib
 import dataclasses
 from collections.abc import Iterator, Sequence
 
+from jjq.base.imports import hide_lazy_imports
 lazy from jjq.catalog.base import Catalog
 lazy from jjq.model import WriterInfo
+
+__dir__ = hide_lazy_imports(globals())
 
 
 @contextlib.contextmanager

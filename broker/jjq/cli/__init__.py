@@ -10,6 +10,7 @@ import click
 lazy from click.shell_completion import shell_complete
 
 from jjq import errors
+from jjq.base.imports import hide_lazy_imports
 from jjq.base.terminal import escape_controls
 from jjq.base.urls import hide_passwords
 from jjq.cli.commands import COMPLETE_VARIABLE, root
@@ -17,6 +18,8 @@ from jjq.cli.exits import ERROR, INTERRUPTED, OK, PIPE_CLOSED, TERMINATED, USAGE
 from jjq.cli.invocation import Invocation
 from jjq.cli.usage import explain, location_hint
 lazy from jjq.access.outcomes import REPORTED_DETAILS
+
+__dir__ = hide_lazy_imports(globals())
 
 _NOT_FOUND = (errors.InvalidName, errors.StoreNotFound, errors.SubscriberNotFound, errors.TopicNotFound)
 _BAD_DATA = (errors.SchemaMismatch, errors.RecordTooLarge)  # invalid arguments, but not usage errors

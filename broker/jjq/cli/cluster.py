@@ -5,12 +5,15 @@ from dataclasses import asdict
 
 import click
 
+from jjq.base.imports import hide_lazy_imports
 from jjq.cli import arguments, output
 from jjq.cli.invocation import Invocation, confirm
 from jjq.cli.parsing import Command, Group, option
 from jjq.cli.progress import progress_bar
 from jjq.cli.usage import UsageError
 lazy from jjq import migration
+
+__dir__ = hide_lazy_imports(globals())
 
 group = Group("cluster", "Inspect the brokers of a shared store.")
 

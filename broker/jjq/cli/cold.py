@@ -5,6 +5,7 @@ from typing import Any
 import click
 
 from jjq.base.clock import format_duration
+from jjq.base.imports import hide_lazy_imports
 from jjq.cli import output
 from jjq.cli.exits import DAMAGE, ERROR, OK
 from jjq.cli.invocation import Invocation
@@ -13,6 +14,8 @@ from jjq.cli.progress import progress_bar
 from jjq.errors import InvalidArgument
 lazy from jjq import recovery
 lazy from jjq.storage.bucket.object_url import check_url
+
+__dir__ = hide_lazy_imports(globals())
 
 group = Group("cold", "Keep history in object storage.")
 _NOT_SET = "no cold store is set; run `jjq cold set URL`"

@@ -7,6 +7,7 @@ import click
 lazy from click.shell_completion import shell_complete
 
 import jjq
+from jjq.base.imports import hide_lazy_imports
 from jjq.cli.invocation import Invocation
 from jjq.cli.parsing import Choice, Command, Group, global_options
 lazy from jjq.cli import (
@@ -34,6 +35,8 @@ lazy from jjq.cli import (
     transactions,
     writers,
 )
+
+__dir__ = hide_lazy_imports(globals())
 
 COMPLETE_VARIABLE = "_JJQ_COMPLETE"
 

@@ -14,6 +14,7 @@ import pyarrow as pa
 from jjq.api.backend import RedactionStep
 from jjq.api.redaction import check_request, describe_copied_records, describe_copies, describe_effects, run_steps
 from jjq.base.checks import check_number, short_repr
+from jjq.base.imports import hide_lazy_imports
 from jjq.cli import arguments, output
 from jjq.cli.exits import interrupt_on_sigterm
 from jjq.cli.file_options import file_options, notifier, open_sources
@@ -31,6 +32,8 @@ from jjq.plans.restoring import Restore
 lazy from jjq.cli.push import TopicLoad
 lazy from jjq.cli.round_trip import RoundTripCheck
 lazy from jjq.loading.conventions import Conventions
+
+__dir__ = hide_lazy_imports(globals())
 
 _name = click.argument("topic")
 

@@ -10,12 +10,15 @@ from typing import Any
 import click
 
 from jjq.base.checks import parse_size
+from jjq.base.imports import hide_lazy_imports
 from jjq.cli import arguments, output
 from jjq.cli.exits import DAMAGE, OK
 from jjq.cli.invocation import Invocation
 from jjq.cli.parsing import Command, option
 lazy from jjq.cli import crash_check
 lazy from jjq.cli.bench import measure
+
+__dir__ = hide_lazy_imports(globals())
 
 
 def _parse_duration(text: str) -> float:

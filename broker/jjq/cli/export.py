@@ -15,6 +15,7 @@ lazy from pyarrow import csv, parquet
 import jjq
 from jjq.access.data_loss import ON_DATA_LOSS
 from jjq.base import filesystem
+from jjq.base.imports import hide_lazy_imports
 from jjq.cli import arguments, output
 from jjq.cli.delta_export import export_delta
 from jjq.cli.exits import interrupt_on_sigterm
@@ -31,6 +32,8 @@ from jjq.loading.csv_syntax import FORMULA_START
 from jjq.loading.sources import FORMAT_BY_SUFFIX, InputFile
 from jjq.scans.default_rows import names_log_column
 from jjq.scans.scan import Scan
+
+__dir__ = hide_lazy_imports(globals())
 
 FORMATS = ("parquet", "json", "csv")
 _VERSION_OPTIONS = ("starting_version", "ending_version")

@@ -12,6 +12,7 @@ from typing import Any
 
 import pyarrow as pa
 
+from jjq.base.imports import hide_lazy_imports
 from jjq.cli import output
 from jjq.cli.arguments import non_negative, positive
 from jjq.cli.parsing import option
@@ -23,6 +24,8 @@ lazy from jjq.loading.delta_folder import TableFolder
 lazy from jjq.loading.inference import infer_schema
 lazy from jjq.loading.sources import InputSource, Notify, find_inputs
 lazy from jjq.store.delta.location import DeltaLocation
+
+__dir__ = hide_lazy_imports(globals())
 
 
 def _parse_delimiter(text: str) -> str:

@@ -7,10 +7,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import jjq
+from jjq.base.imports import hide_lazy_imports
 from jjq.base.urls import is_database_url
 from jjq.cli.usage import UsageError
 lazy from jjq.cli import output
 lazy from jjq.directory.root import directory_of
+
+__dir__ = hide_lazy_imports(globals())
 
 DEFAULT_STORE = "jjq-data"
 NEEDS_DIRECTORY = "this command needs the store's directory; run it on the broker's host with --store DIR"

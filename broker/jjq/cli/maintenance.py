@@ -8,6 +8,7 @@ import time
 import click
 
 from jjq.base.clock import parse_duration
+from jjq.base.imports import hide_lazy_imports
 from jjq.cli import arguments, output
 from jjq.cli.exits import DAMAGE, ERROR, OK, interrupt_on_sigterm
 from jjq.cli.invocation import Invocation
@@ -20,6 +21,8 @@ lazy from jjq.reports import MaintenanceReport, Progress
 lazy from jjq.server import logs, maintainer
 lazy from jjq.server.settings import ServerSettings
 lazy from jjq.store import Store
+
+__dir__ = hide_lazy_imports(globals())
 
 _BUSY_WAIT_S = 60.0
 

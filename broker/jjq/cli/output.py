@@ -11,9 +11,12 @@ lazy from rich.console import Console, RenderableType
 
 from jjq.base.checks import counted, format_bytes
 from jjq.base.clock import EARLIEST_US, LATEST_US, format_iso, now_us
+from jjq.base.imports import hide_lazy_imports
 from jjq.base.terminal import escape_controls as escape_controls
 from jjq.cli.exits import DAMAGE, OK
 from jjq.columns.json_values import jsonable as jsonable
+
+__dir__ = hide_lazy_imports(globals())
 
 _AGES = ((86_400 * 2, 86_400, "d"), (3_600 * 2, 3_600, "h"), (60 * 2, 60, "min"))
 

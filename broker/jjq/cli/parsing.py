@@ -10,11 +10,14 @@ import click
 from click.core import ParameterSource
 
 from jjq.base.clock import is_time_unit
+from jjq.base.imports import hide_lazy_imports
 from jjq.cli.exits import USAGE
 from jjq.cli.invocation import DEFAULT_STORE
 from jjq.cli.usage import command_hint, location_hint, synopsis
 from jjq.errors import InvalidArgument
 lazy from jjq.base.suggestions import did_you_mean
+
+__dir__ = hide_lazy_imports(globals())
 
 type Handler = Callable[..., int | None]  # returns the exit code; None means success
 type Decorator = Callable[[Handler], Handler]

@@ -6,7 +6,10 @@ from collections.abc import Callable, Iterator
 
 lazy from rich import console, progress
 
+from jjq.base.imports import hide_lazy_imports
 from jjq.cli.output import printable_text
+
+__dir__ = hide_lazy_imports(globals())
 
 type ReportProgress = Callable[
     [int, int | None, str], None

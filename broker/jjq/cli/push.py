@@ -18,6 +18,7 @@ from jjq.access import append, outcomes
 from jjq.access.partitioning import column_name, to_physical_table
 from jjq.base.checks import check_int, parse_size
 from jjq.base.clock import check_timestamp_us, from_us, monotonic, now_us, parse_duration, parse_instant
+from jjq.base.imports import hide_lazy_imports
 from jjq.base.suggestions import add_key_hint, command_line
 from jjq.cli import arguments, output
 from jjq.cli.exits import interrupt_on_sigterm
@@ -37,6 +38,8 @@ from jjq.loading.sources import InputSource, Notify, describe_unused_name
 from jjq.model import PositionRange, Positions
 lazy from jjq.loading import exported
 lazy from jjq.loading.reader import check_text, read_tables
+
+__dir__ = hide_lazy_imports(globals())
 
 _MIN_RECORDS_FOR_RATE = 1000  # below this, a rate mostly measures start-up time
 _MAX_TYPE_CHARS = 300  # a longer type would push the notes about it off the screen

@@ -7,12 +7,15 @@ from typing import Any
 
 import click
 
+from jjq.base.imports import hide_lazy_imports
 from jjq.cli import arguments
 from jjq.cli.invocation import DEFAULT_STORE, NEEDS_DIRECTORY, Invocation
 from jjq.cli.parsing import Command, option, setting_options
 from jjq.cli.usage import UsageError
 from jjq.server.settings import FIELDS, ServerSettings, is_size, load, value_type
 lazy from jjq.server import logs, run
+
+__dir__ = hide_lazy_imports(globals())
 
 _METAVARS = {Path: "FILE", int: "N", float: "SECONDS", str: "TEXT"}
 

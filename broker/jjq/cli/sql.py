@@ -9,6 +9,7 @@ import click
 import pyarrow as pa
 
 from jjq.access.data_loss import ON_DATA_LOSS
+from jjq.base.imports import hide_lazy_imports
 from jjq.cli import arguments, output
 from jjq.cli.exits import interrupt_on_sigterm
 from jjq.cli.export import FORMATS, FileExport
@@ -19,6 +20,8 @@ from jjq.cli.parsing import Command, option
 from jjq.cli.usage import UsageError
 from jjq.errors import JjqError
 lazy from jjq.store.sql.query import quote_name, require_duckdb
+
+__dir__ = hide_lazy_imports(globals())
 
 _TABLE_ROWS = 1000
 _BATCH_ROWS = 1 << 16

@@ -15,12 +15,15 @@ lazy from rich.live import Live
 lazy from rich.text import Text
 
 import jjq
+from jjq.base.imports import hide_lazy_imports
 from jjq.cli import arguments, output
 from jjq.cli.invocation import Invocation
 from jjq.cli.job_tables import job_document
 from jjq.cli.overview import Stats, stats_blocks, with_rates
 from jjq.cli.parsing import Command, option
 from jjq.system import posix
+
+__dir__ = hide_lazy_imports(globals())
 
 
 @click.command(cls=Command, compared_in="Inspect a store", examples=["jjq stats", "jjq stats flights --json"])

@@ -5,6 +5,7 @@ from typing import Any
 
 import click
 
+from jjq.base.imports import hide_lazy_imports
 from jjq.base.names import check_name
 from jjq.cli import output
 from jjq.cli.invocation import Invocation
@@ -12,6 +13,8 @@ from jjq.cli.job_tables import reader_blocks
 from jjq.cli.parsing import Command, option
 from jjq.errors import Forbidden, TopicDeleted, TopicNotFound
 lazy from jjq.store import Store
+
+__dir__ = hide_lazy_imports(globals())
 
 
 @click.command(

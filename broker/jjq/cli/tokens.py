@@ -7,6 +7,7 @@ import click
 
 from jjq.base.checks import parse_size
 from jjq.base.clock import parse_duration
+from jjq.base.imports import hide_lazy_imports
 from jjq.base.urls import is_database_url
 from jjq.cli import arguments, output
 from jjq.cli.invocation import Invocation, confirm
@@ -14,6 +15,8 @@ from jjq.cli.parsing import Group, option
 from jjq.cli.serve import config_option, load_settings
 from jjq.server.auth.tokens import ACTIONS, Token, TokenFile
 lazy from jjq.server.operations.shared_tokens import SharedTokens
+
+__dir__ = hide_lazy_imports(globals())
 
 group = Group("token", "Create, list, rotate and revoke access tokens.")
 _duration = arguments.or_none(lambda text: parse_duration(text, "the duration"))

@@ -5,8 +5,11 @@ import re
 
 import click
 
+from jjq.base.imports import hide_lazy_imports
 from jjq.errors import InvalidArgument
 lazy from jjq.base.suggestions import did_you_mean, find_likely_names, join_alternatives
+
+__dir__ = hide_lazy_imports(globals())
 
 _BROKER_URL = re.compile(r"(jjq(?:\+tls)?:)/+(.*)")  # Path collapses the two slashes
 

@@ -8,7 +8,9 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 lazy import pyarrow.compute as pc
 
-from jjq.base.imports import late_import
+from jjq.base.imports import hide_lazy_imports, late_import
+
+__dir__ = hide_lazy_imports(globals())
 
 _SLOTS_PER_VALUE = 5  # these take about the memory of a hash table, and allow for serial IDs in four partitions
 

@@ -5,11 +5,14 @@ from collections.abc import Callable
 import pyarrow as pa
 lazy from pyarrow import json as arrow_json
 
+from jjq.base.imports import hide_lazy_imports
 from jjq.columns import compute as pc
 from jjq.columns.buffers import binary_array
 from jjq.columns.iso_times import cast_times
 from jjq.columns.json_checks import check_json_columns
 from jjq.errors import SchemaMismatch
+
+__dir__ = hide_lazy_imports(globals())
 
 type ParseTimes = Callable[[pa.Array, pa.DataType], pa.Array]
 _EMPTY, _NEWLINE = binary_array([b"", b"\n"])

@@ -11,10 +11,13 @@ import pyarrow as pa
 lazy import pandas as pd
 
 from jjq.base.checks import MAX_INT, estimate_bytes
+from jjq.base.imports import hide_lazy_imports
 from jjq.classes.json_dicts import with_json_names
 from jjq.columns import compute as pc
 from jjq.columns.json_fields import json_column_names
 from jjq.model import Record
+
+__dir__ = hide_lazy_imports(globals())
 
 # The metadata columns that follow the topic's own columns in the input of `to_records`.
 METADATA = ("_partition", "_offset", "_timestamp", "_key", "_headers")

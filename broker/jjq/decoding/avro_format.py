@@ -9,6 +9,7 @@ import pyarrow as pa
 lazy import fastavro
 
 from jjq.base.extras import MissingExtra
+from jjq.base.imports import hide_lazy_imports
 from jjq.columns.coercion import CONVERSION_ERRORS
 from jjq.columns.schema import check_schema
 from jjq.decoding.avro_aliases import Alias, FieldNamer
@@ -19,6 +20,8 @@ from jjq.decoding.framing import SchemaName, prefix_of, schema_name
 from jjq.decoding.names import NO_COLUMNS, column_name
 from jjq.decoding.registry import SchemaRegistry
 from jjq.decoding.rows import RECORD_ERRORS, RowCollector
+
+__dir__ = hide_lazy_imports(globals())
 
 _READ_ERRORS = (*RECORD_ERRORS, EOFError, IndexError, StopIteration, MemoryError)
 _MAX_READERS = 1000

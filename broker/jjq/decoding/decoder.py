@@ -10,6 +10,7 @@ import pyarrow as pa
 
 from jjq.base.checks import short_repr
 from jjq.base.extras import MissingExtra
+from jjq.base.imports import hide_lazy_imports
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED, KeyFormat
 from jjq.columns.provisional import apply_replacements, innermost_type, leaves_by_path
@@ -32,6 +33,8 @@ from jjq.decoding.values import Converters
 from jjq.errors import InvalidArgument
 from jjq.pipe_settings import PROTOBUF, Decoding
 lazy from jjq.decoding.protobuf_format import ProtobufFormat
+
+__dir__ = hide_lazy_imports(globals())
 
 _MAX_PREFIX_BYTES = 100
 _INFERENCE_PASSES = 4  # enough for a field to go from dates through both kinds of time to text

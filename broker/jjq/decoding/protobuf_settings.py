@@ -9,6 +9,7 @@ from typing import Any
 import pyarrow as pa
 
 from jjq.base.checks import short_repr
+from jjq.base.imports import hide_lazy_imports
 from jjq.base.single_columns import unwrap_column
 from jjq.decoding.extras import require_extra
 from jjq.errors import Hint, InvalidArgument
@@ -17,6 +18,8 @@ lazy from jjq.decoding.declared import NewFieldMode
 lazy from jjq.decoding.protobuf_format import MessageReader
 lazy from jjq.decoding.protobuf_history import FieldHistory
 lazy from jjq.decoding.protobuf_schemas import from_file, from_text
+
+__dir__ = hide_lazy_imports(globals())
 
 _IMPORTS = Hint(*(f"give the folders of its imports in {way}" for way in ("proto_path", "--proto-path", "proto_path")))
 

@@ -9,6 +9,7 @@ from typing import IO, Self
 lazy import tempfile
 
 from jjq.base.clock import now_us
+from jjq.base.imports import hide_lazy_imports
 from jjq.catalog.base import Catalog
 from jjq.directory import layout, provenance, root, upgrading
 from jjq.directory.appender import DirectoryAppender
@@ -41,6 +42,8 @@ from jjq.system.platform import boot_id
 lazy from jjq.directory.archive.archiver import Archiver
 lazy from jjq.directory.housekeeping import DirectoryHousekeeping
 lazy from jjq.directory.inspection import DirectoryInspection
+
+__dir__ = hide_lazy_imports(globals())
 
 _PROBE_BYTES = 4096
 

@@ -20,6 +20,7 @@ from jjq.api.consume.groups import GroupInfo
 from jjq.api.consume.pubsub import PubSub
 from jjq.api.consume.subscriber import Subscriber
 from jjq.api.topic import Topic
+from jjq.base.imports import hide_lazy_imports
 from jjq.base.patterns import compile_glob
 from jjq.catalog.groups import GroupCatalog
 from jjq.catalog.views import ViewCatalog
@@ -74,6 +75,8 @@ lazy from jjq.engine.maintenance.vacuum import vacuum
 lazy from jjq.engine.redaction.restarts import redaction_steps
 lazy from jjq.engine.stats import stats
 lazy from jjq.engine.verify import verify
+
+__dir__ = hide_lazy_imports(globals())
 
 
 class Engine(Backend):

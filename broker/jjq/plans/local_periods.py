@@ -12,12 +12,15 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 
 from jjq.api.topic import Topic
+from jjq.base.imports import hide_lazy_imports
 from jjq.filters.predicates import Predicate
 from jjq.plans.copies import RecordScan, filter_of
 from jjq.plans.partition_values import PartitionColumn
 from jjq.plans.periods import last_value, period_starts
 from jjq.plans.repeating import current_topic_and_point
 lazy from jjq.loading.options import parse_timezone
+
+__dir__ = hide_lazy_imports(globals())
 
 _LABELS = {"hour": "%Y-%m-%d %H:00", "day": "%Y-%m-%d", "month": "%Y-%m", "year": "%Y"}
 

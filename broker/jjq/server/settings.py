@@ -15,6 +15,7 @@ from typing import Any, get_args
 from jjq.base.checks import MAX_INT, check_int, check_number, parse_size, reject_tilde, short_repr
 from jjq.base.clock import parse_duration
 from jjq.base.environment import VARIABLES, process_settings
+from jjq.base.imports import hide_lazy_imports
 from jjq.base.suggestions import find_likely_names
 from jjq.base.urls import is_database_url, is_loopback, without_password
 from jjq.config import MAX_PARTITIONS
@@ -25,6 +26,8 @@ from jjq.server.protocols import Protocol, ProtocolSettings, check_ports, settin
 from jjq.store import Store, open_store
 from jjq.system import files
 lazy from jjq.directory.root import directory_of
+
+__dir__ = hide_lazy_imports(globals())
 
 PREFIX = "JJQ_"
 LOG_LEVELS = ("debug", "info", "warning", "error")

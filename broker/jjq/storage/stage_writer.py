@@ -8,6 +8,7 @@ from contextlib import AbstractContextManager
 import pyarrow as pa
 
 from jjq.base.background import map_concurrently
+from jjq.base.imports import hide_lazy_imports
 from jjq.catalog.rows import staged_segment
 from jjq.columns import compute as pc
 from jjq.columns.schema import physical_schema_of
@@ -23,6 +24,8 @@ from jjq.storage.contracts import FileOwner, SegmentSink
 from jjq.storage.topic_cache import TopicMetadata
 from jjq.system import files
 lazy from jjq.format.check import check_sealed
+
+__dir__ = hide_lazy_imports(globals())
 
 _CONCURRENT_READS = 32
 _CONCURRENT_ROWS = 500_000

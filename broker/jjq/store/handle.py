@@ -38,7 +38,7 @@ from jjq.api.topic import Topic
 from jjq.backends import open_engine
 from jjq.base.checks import check_bool, check_int, check_list, check_number, short_repr, to_seconds
 from jjq.base.clock import now_us
-from jjq.base.imports import late_import
+from jjq.base.imports import hide_lazy_imports, late_import
 from jjq.base.patterns import check_pattern
 from jjq.base.process_bound import ProcessBound
 from jjq.base.single_columns import unwrap_column
@@ -81,6 +81,8 @@ lazy from jjq.storage.cache import HotStore
 lazy from jjq.storage.context import Context
 lazy from jjq.store.delta.export import Exporter
 lazy from jjq.store.sql.query import QueryBinder
+
+__dir__ = hide_lazy_imports(globals())
 
 _log = logging.getLogger("jjq.topic")
 

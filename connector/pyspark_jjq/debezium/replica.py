@@ -13,6 +13,7 @@ lazy from pyspark.sql import DataFrame
 
 import jjq
 from jjq.access.offset_translation import translate
+from jjq.base.imports import hide_lazy_imports
 from jjq.columns.declared_key import DELETED
 from jjq.config import has_bases
 from jjq.debezium.alterations import Alterations, Columns
@@ -30,6 +31,8 @@ from pyspark_jjq.debezium.notes import Notes
 from pyspark_jjq.debezium.saved_types import SavedTypes
 from pyspark_jjq.write.identity import QUERY_ID
 from pyspark_jjq.write.query_records import query_in_session, written_topic
+
+__dir__ = hide_lazy_imports(globals())
 
 _HEADERS = pa.list_(pa.struct([("key", pa.string()), ("value", pa.binary())]))
 

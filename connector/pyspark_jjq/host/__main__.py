@@ -8,8 +8,11 @@ import signal
 import sys
 from pathlib import Path
 
+from jjq.base.imports import hide_lazy_imports
 from pyspark_jjq.adapter.release import JAR_RELEASE_VARIABLE, UNNAMED_RELEASE
 lazy from pyspark_jjq.host.processes import run_host
+
+__dir__ = hide_lazy_imports(globals())
 
 
 def _has_pyspark(version: str) -> bool:

@@ -16,6 +16,7 @@ from pyspark.sql import Column, SparkSession, functions, types
 lazy import pandas as pd
 
 from jjq import JjqError, SchemaMismatch
+from jjq.base.imports import hide_lazy_imports
 from pyspark_jjq import versions
 from pyspark_jjq.errors import message_first
 from pyspark_jjq.lookups.key_columns import KeyColumn
@@ -23,6 +24,8 @@ from pyspark_jjq.lookups.matcher import Matcher
 from pyspark_jjq.lookups.table import TableAddress, TableDefinition
 from pyspark_jjq.registration import is_remote, using_task_interpreter
 from pyspark_jjq.stores import with_retries
+
+__dir__ = hide_lazy_imports(globals())
 
 _POOL_VARIABLE = "_JJQ_LOOKUP_POOL"
 _MAX_POOLS = 16  # each has a daemon on every executor, which Spark never ends

@@ -15,6 +15,7 @@ from typing import Any
 import pyarrow as pa
 
 from jjq import InvalidArgument, SchemaMismatch, Slice, Topic, TopicDeleted
+from jjq.base.imports import hide_lazy_imports
 from jjq.format.sealed import SEALED_BATCH_BYTES
 from jjq.history.stretches import StreamPosition
 from jjq.model import LogPosition, TablePart
@@ -31,6 +32,8 @@ from pyspark_jjq.read.scans import SparkLog
 from pyspark_jjq.read.stream import BaseStreamReader
 from pyspark_jjq.stores import DriverPath, TopicView, fetch_views, polled_store, with_retries
 lazy from jjq.engine.consume.tail import tail
+
+__dir__ = hide_lazy_imports(globals())
 
 log = logging.getLogger("jjq.spark")
 

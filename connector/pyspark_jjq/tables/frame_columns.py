@@ -24,8 +24,11 @@ lazy from pyspark.sql.connect.expressions import (
 lazy from pyspark.sql.connect.plan import LogicalPlan
 
 from jjq import InvalidArgument
+from jjq.base.imports import hide_lazy_imports
 from pyspark_jjq.registration import is_remote
 from pyspark_jjq.tables.sql_text import parse_name, quote_name
+
+__dir__ = hide_lazy_imports(globals())
 
 _FRAME_ID = "__dataset_id"  # the metadata in which classic Spark records the DataFrame that a Column came from
 _COLUMN_ID = re.compile(r"#(\d+)L?$", re.MULTILINE)  # it ends a column's text, as in id#12L

@@ -23,11 +23,14 @@ lazy from pyspark.sql.types import DataType
 
 import jjq
 from jjq import InvalidArgument
+from jjq.base.imports import hide_lazy_imports
 from jjq.catalog.rewinding import rewound_writers
 from pyspark_jjq.registration import register
 from pyspark_jjq.testing.checkpoint import Checkpoint
 lazy from pyspark_jjq.stores import find_topic
 lazy from pyspark_jjq.testing.rows import prepare, push
+
+__dir__ = hide_lazy_imports(globals())
 
 _SESSION_SETTINGS = {
     "spark.master": "local[2]",

@@ -14,6 +14,10 @@ from typing import Any, NamedTuple
 
 lazy from pyspark.sql import DataFrame
 
+from jjq.base.imports import hide_lazy_imports
+
+__dir__ = hide_lazy_imports(globals())
+
 _LABEL_CHARS = 80  # characters of a name that are for error messages
 _CONDITION = re.compile(r"^[ \t:+-]*((?:Filter|Join) .*)$", re.MULTILINE)
 _UNSTABLE_TEXT = re.compile(r"(_\d+)?#\d+L?|(?<=rand\()-?\d+|(?<=randn\()-?\d+")  # expression IDs and random seeds

@@ -15,7 +15,10 @@ lazy from py4j.protocol import Py4JError
 
 from jjq import InvalidArgument
 from jjq.base import filesystem
+from jjq.base.imports import hide_lazy_imports
 from pyspark_jjq.options.parse import to_local_path
+
+__dir__ = hide_lazy_imports(globals())
 
 _BATCH_TIME = re.compile(rb'"batchTimestampMs":(\d+)')
 _REMOTE_SCHEME = re.compile(r"(?!file:)[A-Za-z][A-Za-z0-9+.-]*:")

@@ -11,7 +11,10 @@ lazy from pyspark.sql import SparkSession
 lazy from pyspark.sql.streaming.query import StreamingQuery
 
 from jjq import InvalidArgument
+from jjq.base.imports import hide_lazy_imports
 from jjq.history.writer_names import WriterName
+
+__dir__ = hide_lazy_imports(globals())
 
 # Properties of the thread that runs a query, and of its tasks. The job group is the run ID.
 QUERY_ID = "sql.streaming.queryId"

@@ -10,6 +10,9 @@ lazy import pyarrow as pa
 
 from jjq.base.checks import counted
 from jjq.base.forks import register_at_exit, register_at_fork
+from jjq.base.imports import hide_lazy_imports
+
+__dir__ = hide_lazy_imports(globals())
 
 log = logging.getLogger("jjq.producer")
 

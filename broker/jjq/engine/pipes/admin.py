@@ -12,6 +12,7 @@ from typing import Any
 from jjq.access.by_name import by_name
 from jjq.api.pipes import pipe_not_found_error
 from jjq.api.topic import Topic
+from jjq.base.imports import hide_lazy_imports
 from jjq.catalog.pipes import BLOCKED, PipeCatalog, PipeConflict, PipeProgress, PipeRow
 from jjq.columns.evolution import schema_from_text
 from jjq.config import EMPTIED
@@ -32,6 +33,8 @@ lazy from jjq.engine.pipes import target as targets
 lazy from jjq.engine.pipes.runner import PipeRunner
 lazy from jjq.engine.pipes.stored_rows import has_source_columns, source_end_offsets
 lazy from jjq.engine.pipes.target import check_settings, declared_columns, find_source, inherit_settings
+
+__dir__ = hide_lazy_imports(globals())
 
 log = logging.getLogger("jjq.pipes")
 

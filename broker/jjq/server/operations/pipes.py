@@ -9,6 +9,7 @@ import pyarrow as pa
 
 from jjq.api.pipes import pipe_not_found_error
 from jjq.api.topic import Topic
+from jjq.base.imports import hide_lazy_imports
 from jjq.errors import SchemaMismatch
 from jjq.model import check_name
 from jjq.pipe_settings import Decoding, PipeSettings
@@ -18,6 +19,8 @@ from jjq.server.operations.jobs import hide_dead_letter, may_see_reader
 from jjq.server.operations.reports import hide_location
 from jjq.store import Store
 lazy from jjq.decoding.decoder import Decoder
+
+__dir__ = hide_lazy_imports(globals())
 
 _PREVIEW_RECORDS = 1000
 _PREVIEW_BYTES = 1 << 20

@@ -20,7 +20,10 @@ import pyarrow as pa
 lazy import urllib3
 lazy from urllib3.exceptions import HTTPError
 
+from jjq.base.imports import hide_lazy_imports
 from jjq.storage.bucket.request_pool import SLOTS
+
+__dir__ = hide_lazy_imports(globals())
 
 _SCOPE = "https://www.googleapis.com/auth/devstorage.read_only"
 _TIMEOUT_S = 15.0

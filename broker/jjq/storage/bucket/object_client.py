@@ -16,10 +16,13 @@ import pyarrow as pa
 lazy from pyarrow.fs import FileSelector
 
 from jjq.base import filesystem
+from jjq.base.imports import hide_lazy_imports
 from jjq.storage.bucket import object_url
 from jjq.storage.bucket.s3_lock import S3_LOCK
 from jjq.system import files
 lazy from jjq.storage.bucket import gcs
+
+__dir__ = hide_lazy_imports(globals())
 
 type Fetch = Callable[[int, int], pa.Buffer]  # reads a position and a length
 _CHUNKS_IN_FLIGHT = 4

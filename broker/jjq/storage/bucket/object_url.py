@@ -12,9 +12,12 @@ from urllib.parse import SplitResult, parse_qsl, unquote, urlencode, urlsplit
 lazy import pyarrow as pa
 lazy from pyarrow import fs
 
+from jjq.base.imports import hide_lazy_imports
 from jjq.errors import InvalidArgument
 from jjq.storage.bucket import aws, request_pool
 from jjq.storage.bucket.s3_lock import S3_LOCK
+
+__dir__ = hide_lazy_imports(globals())
 
 _S3_FLAGS = ("allow_bucket_creation", "force_virtual_addressing")
 _S3_TIMEOUTS = {"connect_timeout": 5.0, "request_timeout": 15.0}

@@ -13,7 +13,7 @@ from pyarrow import parquet
 from jjq.errors import SchemaMismatch
 from jjq.loading.options import InputError, ReadOptions, parse_timezone
 from jjq.loading.reader import read_tables
-from jjq.loading.sources import InputFile, InputSource
+from jjq.loading.sources import InputFile, InputSource, find_inputs
 from tests.support.loading import load
 
 ROWS = [{"n": 1, "text": 'é"],\n', "tags": [{"x": 1.5}]}, {"n": 22, "text": "007", "tags": []}]
@@ -204,3 +204,10 @@ def test_iceberg_table_is_refused_but_similar_directories_load(tmp_path, version
     for directory in (tmp_path, table, table / "data"):
         with pytest.raises(InputError, match="Iceberg"):
             load(directory)
+
+
+def test_input_that_cannot_be_read_is_named_as_it_was_given(tmp_path):
+    path = tmp_path / ("a" * 300)
+    with pytest.raises(InputError) as refused:
+        find_inputs([path], None, print)
+    assert refused.value.__cause__.filename == str(path)

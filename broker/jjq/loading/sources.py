@@ -72,12 +72,12 @@ def find_inputs(paths: Sequence[Path | TableFolder], file_format: str | None, no
                 inputs.append(_open_delta_table(path, file_format))
             elif str(path) == "-":
                 inputs.append(InputFile(None))
+            elif not stat.S_ISDIR(path.stat().st_mode):
+                inputs.append(InputFile(path))
             elif filesystem.is_dir(path / "_delta_log"):
                 inputs.append(_open_delta_table(LocalFolder(path), file_format))
-            elif stat.S_ISDIR(path.stat().st_mode):
-                inputs += _find_data_files(path, file_format, notify)
             else:
-                inputs.append(InputFile(path))
+                inputs += _find_data_files(path, file_format, notify)
         except OSError as error:
             raise InputError(f"cannot read {error.filename or path}: {error.strerror}") from error
     return inputs

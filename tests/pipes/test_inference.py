@@ -2,6 +2,7 @@
 
 import itertools
 import random
+from datetime import date
 from decimal import Decimal
 
 import pyarrow as pa
@@ -10,6 +11,7 @@ import pytest
 import jjq
 from jjq.columns.json_rows import JsonRow
 from jjq.columns.schema import TIMESTAMP
+from jjq.decoding import inference
 from jjq.decoding.decoder import Decoder
 from jjq.decoding.names import SOURCE_COLUMNS, TableRules
 from jjq.engine.pipes import stored_rows
@@ -204,3 +206,10 @@ def test_sparse_records_are_written_in_small_compressed_batches(store, monkeypat
     assert column(store, "_source_offset") == [*range(1000)] * 2
     assert max(each.rows for each in segments) * 200 * 8 <= 1 << 20
     assert store.topic("table").config.compression == "zstd"
+
+
+def test_dates_are_inferred_while_their_class_is_replaced(monkeypatch):
+    """Under freezegun, parsing gives instances of a subclass."""
+    frozen_date = type("FrozenDate", (date,), {})
+    monkeypatch.setattr(inference, "parse_time", frozen_date.fromisoformat)
+    assert inference._majority_type(["2020-01-02"], has_zone=False) == pa.date32()

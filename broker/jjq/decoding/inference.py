@@ -132,8 +132,10 @@ def _grow_type(
 def _kind_of(value: Any) -> pa.DataType:
     if type(value) is str and (parsed_time := parse_time(value)) and not may_be_range(value):
         value = parsed_time
-    if type(value) is datetime:
+    if isinstance(value, datetime):
         return _LOCAL_TIME if value.tzinfo is None else TIMESTAMP
+    if isinstance(value, REAL_CLASSES.date):  # under freezegun, parsing gives a subclass
+        return pa.date32()
     return _KINDS.get(type(value), pa.string())
 
 

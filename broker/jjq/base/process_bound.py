@@ -11,7 +11,7 @@ class ProcessBound:
 
     def __reduce__(self) -> NoReturn:
         raise TypeError(
-            f"cannot pickle a {type(self).__name__}, because a jjq store and its handles belong to one process; "
+            "cannot pickle a jjq store or one of its handles, such as a topic, because they belong to one process; "
             "send names or records instead, and call jjq.open or jjq.connect in the other process"
         )
 

@@ -3,8 +3,8 @@
 It is outside the package so that Ctrl-C during the package's import prints no traceback.
 """
 
-import gc
 import os
+lazy import gc
 lazy import signal
 
 lazy from jjq import cli

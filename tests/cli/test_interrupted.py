@@ -29,7 +29,7 @@ sys.meta_path.insert(0, Pressed())
 
 @pytest.mark.sampled(2)
 @pytest.mark.embedded
-@pytest.mark.parametrize("module", ["jjq", "pyarrow", "jjq.store", "jjq.cli.diagnostics"])
+@pytest.mark.parametrize("module", ["jjq", "pyarrow", "jjq.store", "jjq.cli.topics"])
 def test_interrupt_during_import_shows_no_traceback(cli: Cli, tmp_path: Path, module: str) -> None:
     site = tmp_path / "site"
     site.mkdir()

@@ -1,10 +1,12 @@
-"""The current code compared with release 0.1.0, its import with pyarrow's, and its readers with and without zstd.
+"""The current code compared with release 0.1.0, its start with DuckDB's, and its readers with and without zstd.
 
 Each side runs in its own process.
 """
 
+import functools
 import json
 import os
+import resource
 
 from tests.bench import compressed_readers
 from tests.bench.run import Run
@@ -27,12 +29,27 @@ def compare(run: Run) -> list[Row]:
     return [Row(what, "release 0.1.0", "s", ours[what], theirs[what], at_most(1.15)) for what in ours]
 
 
-def imports(run: Run) -> list[Row]:
-    def seconds(module: str) -> float:
-        return float(run_python("-c", f"import timeit; print(timeit.timeit('import {module}', number=1))"))
+def process_cpu_s(*arguments: object) -> float:
+    before = resource.getrusage(resource.RUSAGE_CHILDREN)
+    run_python(*arguments)
+    after = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
 
-    ours, theirs = zip(*[(seconds("jjq"), seconds("pyarrow")) for _ in range(run.amount(15, 1))], strict=True)
-    return [Row("import jjq", "import pyarrow", "s", list(ours), list(theirs), at_most(1.5))]
+
+def imports(run: Run) -> list[Row]:
+    """The CPU time of whole processes that do next to nothing."""
+    peer = "start Python and query DuckDB"
+    with run.place() as store:
+        run_python("-m", "jjq", "topic", "create", "t", "--store", store)
+        programs = {
+            "CPU time of import jjq": ("-c", "import jjq"),
+            "CPU time of jjq --help": ("-m", "jjq", "--help"),
+            "CPU time of jjq topic list": ("-m", "jjq", "topic", "list", "--store", store),
+            peer: ("-c", "import duckdb; duckdb.sql('SELECT 1').fetchall()"),
+        }
+        sides = {what: functools.partial(process_cpu_s, *arguments) for what, arguments in programs.items()}
+        seconds = run.interleave(sides, rounds=15)
+    return [Row(what, peer, "s", seconds[what], seconds[peer], at_most(1.5)) for what in programs if what != peer]
 
 
 BENCHMARKS = {

@@ -1,7 +1,4 @@
-"""Exactly-once writes from `foreachBatch`.
-
-Spark imports this module on every data source lookup, so other imports are inside the functions.
-"""
+"""Exactly-once writes from `foreachBatch`."""
 
 from collections import Counter
 from typing import Any, Unpack

@@ -1,6 +1,6 @@
 """`register` and `register_catalog`.
 
-Spark imports this module on every data source lookup, so other imports are inside functions.
+Spark imports this module on every data source lookup, so its other imports are lazy.
 """
 
 import contextlib
@@ -22,6 +22,7 @@ lazy from pyspark.sql.udf import _wrap_function
 from jjq.base.imports import hide_lazy_imports
 from pyspark_jjq.minimum_spark import require_spark_4
 lazy from jjq import InvalidArgument
+lazy from pyspark_jjq import versions
 lazy from pyspark_jjq.adapter.jar import cached_jar, installed_jar, is_outdated, release_of
 lazy from pyspark_jjq.adapter.options import CatalogOptions
 lazy from pyspark_jjq.adapter.release import check_jar_release
@@ -30,7 +31,6 @@ lazy from pyspark_jjq.options.keywords import CatalogKeywords
 lazy from pyspark_jjq.options.parse import to_local_path, with_named_address
 lazy from pyspark_jjq.source import AdapterSource, DefaultSource
 lazy from pyspark_jjq.stream_partitioning import wrap_stream_writer
-lazy from pyspark_jjq.versions import SPARK
 
 __dir__ = hide_lazy_imports(globals())
 
@@ -85,7 +85,7 @@ def _wrap_stream_writer(spark: SparkSession) -> None:
 
 
 def _wrap_merge_writer(spark: SparkSession) -> None:
-    if is_remote(spark) or SPARK < (4, 3):  # a Spark Connect server may be older than its client
+    if is_remote(spark) or versions.SPARK < (4, 3):  # a Spark Connect server may be older than its client
         wrap_merge_writer(is_connect=is_remote(spark))
 
 

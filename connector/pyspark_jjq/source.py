@@ -40,8 +40,8 @@ __dir__ = hide_lazy_imports(globals())
 class DefaultSource(DataSource):
     """Reads and writes topics, in batches or as streams.
 
-    Spark creates one instance per query and sends pickled copies to other processes. Imports are inside the methods
-    because Spark imports this module on every data source lookup.
+    Spark creates one instance per query and sends pickled copies to other processes. The imports are lazy because
+    Spark imports this module on every data source lookup.
     """
 
     _warned = False  # whether ignored options were logged; pickled copies inherit this

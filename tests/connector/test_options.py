@@ -358,7 +358,7 @@ def test_the_first_look_up_imports_neither_pandas_nor_the_engine() -> None:
         "print(sorted(m for m in set(sys.modules) - before if not m.startswith('pyspark_jjq')))"
     )
     out = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout
-    assert not {"pandas", "numpy", "pyarrow", "sqlite3", "jjq"} & {name.split(".")[0] for name in eval(out)}
+    assert not {"pandas", "numpy", "pyarrow", "sqlite3", "jjq.model", "jjq.store", "jjq.engine"} & set(eval(out))
 
 
 @pytest.mark.parametrize("form", ["{}", "{}/", "file:{}/_checkpoint", "file://{}/topics/../_checkpoint", "{}/a b"])

@@ -11,6 +11,7 @@ import pytest
 
 import pyspark_jjq
 from jjq import JjqError
+from pyspark_jjq import registration
 from pyspark_jjq.adapter import jar
 from tests.support.brokers import COMMAND
 from tests.support.spark_programs import PROGRAMS, catalog_jar, rows, run, store, with_connect  # noqa: F401
@@ -57,7 +58,7 @@ def test_register_warns_only_if_the_jar_in_use_has_other_sources(spark, store, t
     installed = jar._jar_with("jjq/spark/Catalog.class", spark._jvm)
     zipfile.ZipFile(newer := tmp_path / "newer.jar", "w").close()
     monkeypatch.setattr(jar, "_digest", lambda _: "newer")
-    monkeypatch.setattr(jar, "cached_jar", lambda *_: newer)
+    monkeypatch.setattr(registration, "cached_jar", lambda *_: newer)
     pyspark_jjq.register_catalog(spark.newSession(), path=store.location)
     assert [(record.levelname, record.args) for record in caplog.records] == [("WARNING", (installed,))]
 
@@ -98,7 +99,7 @@ def test_register_only_warns_if_the_adapter_cannot_be_compiled(spark, store, mon
     def fail(*_):
         raise JjqError("cannot compile\nwith details")
 
-    monkeypatch.setattr(jar, "cached_jar", fail)
+    monkeypatch.setattr(registration, "cached_jar", fail)
     session = spark.newSession()
     session.conf.set("spark.jjq.formatAdapter", True)
     pyspark_jjq.register(session)

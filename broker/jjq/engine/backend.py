@@ -1,4 +1,4 @@
-"""The embedded backend. Maintenance, repair and statistics load on first use, to keep `import jjq` fast."""
+"""The embedded backend. Maintenance, repair and statistics load on first use, so that a store opens quickly."""
 
 import contextlib
 import functools

@@ -1,7 +1,4 @@
-"""The function `lookup`.
-
-Spark imports this module on every data source lookup, so other imports are inside the function.
-"""
+"""The function `lookup`."""
 
 from collections.abc import Mapping, Sequence
 from typing import Unpack

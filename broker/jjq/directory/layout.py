@@ -177,7 +177,8 @@ def read_json(path: Path) -> dict[str, Any] | None:
     try:
         return from_json(files.read(path))
     except OSError as error:
-        raise_unless_damage(files.to_store_error(error, "read", path))
+        with files.translate_errors("read", path):
+            raise_unless_damage(error)
         return None
 
 
@@ -186,7 +187,8 @@ def is_blank(path: Path) -> bool:
     try:
         return not any(files.read(path))
     except OSError as error:
-        raise_unless_damage(files.to_store_error(error, "read", path))
+        with files.translate_errors("read", path):
+            raise_unless_damage(error)
         return False
 
 

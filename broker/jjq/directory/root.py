@@ -262,7 +262,8 @@ def read_identity(path: Path) -> dict[str, Any]:
         version = int(body["format"])
     except (ValueError, KeyError, TypeError, OverflowError, RecursionError, OSError) as error:
         if isinstance(error, OSError):
-            raise_unless_damage(files.to_store_error(error, "read", path / layout.IDENTITY))
+            with files.translate_errors("read", path / layout.IDENTITY):
+                raise_unless_damage(error)
         raise StoreFormat(f"{path / layout.IDENTITY} cannot be read: {error}; is this a jjq store?") from error
     check_format(path, version)
     if not isinstance(body.get("id"), str):

@@ -108,7 +108,7 @@ def test_process_with_a_topic_as_argument_does_not_start(topic):
     process = get_context("spawn").Process(target=print, args=[topic])
     with pytest.raises(TypeError) as caught:
         process.start()
-    assert mentions(str(caught.value), "Topic", "jjq.open")
+    assert mentions(str(caught.value), "jjq.open", "jjq.connect")
     assert process.pid is None
 
 

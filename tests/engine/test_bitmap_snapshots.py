@@ -146,10 +146,9 @@ def test_evicted_segments_get_a_full_snapshot(store, small, tmp_path):
     assert (store.maintain().snapshots, kinds(topic)) == (1, [TableSnapshot])
 
 
-@pytest.mark.parametrize(("rows", "width"), [(20_000, 1), (3000, 4000)], ids=["many rows", "wide rows"])
-def test_segments_with_large_batches_get_a_full_snapshot(store, small, rows, width):
-    topic = store.create_topic("t", schema={"text": str}, cleanup_policy="compact")
-    topic.push_many([{"text": "x" * width}] * rows, keys=[str(number) for number in range(rows)])
+def test_segments_with_large_batches_get_a_full_snapshot(store):
+    topic = store.create_topic("t", schema={"n": int}, cleanup_policy="compact")
+    topic.push_many([{"n": 0}] * 20_000, keys=[str(number) for number in range(20_000)])
     roll(store, "t")
     store.maintain()
     topic = store.alter_topic("t", history="1 day")

@@ -1,6 +1,5 @@
 """The size of compressed batches, and what consumers decode and keep of large ones."""
 
-import random
 from unittest import mock
 
 import pyarrow as pa
@@ -38,28 +37,16 @@ def decoded():
         ({"partitions": 24}, 15_000, 22_000),
         ({"partitions": 48}, 7000, 10_000),
         ({"partitions": 200}, 4000, 5200),
-        ({"width": 8000}, ROWS // 40, ROWS // 40),
+        ({"width": 8000}, 400, 600),
         ({"key": "n"}, 3500, 4096),
         ({"key": "n", "width": 1000}, 900, 1100),
         ({"columns": ("body", "type")}, 3500, 4096),
     ],
     ids=str,
 )
-def test_batches_are_smaller_with_many_partitions_or_lookups(store, settings, least, most):
+def test_batches_are_smaller_with_many_partitions_long_rows_or_lookups(store, settings, least, most):
     [path] = fill(store, **settings).directory(0).glob("*.arrow")
     assert least <= len(pa.ipc.open_file(path).get_batch(0)) <= most
-
-
-@pytest.mark.slow
-def test_few_long_rows_that_do_not_shrink_are_split(store):
-    noise = random.Random(0)
-    rows = pa.table({"data": [noise.randbytes(8000) for _ in range(1600)]})
-    topic = store.create_topic("t", schema=rows.schema, compression="zstd")
-    with store.stage() as stage:
-        stage.write(topic, rows)
-        store.commit(stage.finish())
-    [path] = topic.directory(0).glob("*.arrow")
-    assert 400 <= len(pa.ipc.open_file(path).get_batch(0)) <= 600
 
 
 @pytest.mark.slow

@@ -51,10 +51,12 @@ class LocalWriter(SealedWriter):
         if message is not None:
             self._write_message(batch, message)
             self._saved_bytes += _plain_bytes(message) - len(message.body[-1])
-        else:
+        elif len(batch) > COMPRESSED_ROWS:
             # Split the batch, because reading any row of an uncompressed batch verifies all its rows.
             for small_batch in rebatch([batch], SEALED_BATCH_BYTES):
                 self._write_message(small_batch, self._encode(small_batch, _UNCOMPRESSED))
+        else:
+            self._write_message(batch, self._encode(batch, _UNCOMPRESSED))
 
     def _may_shrink(self, batch: pa.RecordBatch) -> bool:
         """Return whether compressing a batch is worth trying. A large batch is judged by compressing a sample."""
@@ -98,14 +100,6 @@ def _plain_bytes(message: codec.EncodedMessage) -> int:
 def predates_compression(file: SealedReader) -> bool:
     """Whether a file was written while its topic had no compression."""
     return SAVED_BYTES not in file.footer_metadata() and not file.is_compressed(0)
-
-
-def has_small_batches(file: SealedReader, segment: Segment) -> bool:
-    """Whether a file's batches have few rows and bytes on average, so that decoding one for a single row is cheap."""
-    batch_count = len(file)
-    plain_length = segment.length + int(file.footer_metadata().get(SAVED_BYTES, 0))
-    has_few_bytes = plain_length <= 2 * SEALED_BATCH_BYTES * batch_count or segment.rows == batch_count
-    return has_few_bytes and segment.rows <= COMPRESSED_ROWS * batch_count
 
 
 def read_plain_length(path: Path, segment: Segment) -> int | None:

@@ -31,7 +31,12 @@ class BatchSize:
         self.bytes = min(max(SEALED_BATCH_BYTES, batch_bytes), config.roll_bytes)  # how much to collect for `cut`
 
     def cut(self, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        return rebatch(batches, self._batch_bytes, self._rows)
+        for batch in rebatch(batches, self._batch_bytes, self._rows):
+            if self._batch_bytes > SEALED_BATCH_BYTES and len(batch) <= COMPRESSED_ROWS:
+                # Long rows stay in smaller batches, because reading one row decompresses its whole batch.
+                yield from rebatch([batch], SEALED_BATCH_BYTES)
+            else:
+                yield batch
 
 
 def estimate_bytes(segment: Segment, start: int, end: int) -> int:

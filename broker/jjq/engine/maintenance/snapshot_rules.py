@@ -15,7 +15,6 @@ from jjq.config import TopicConfig
 from jjq.engine.snapshots.files import FullSnapshotFile, UnusableSnapshot
 from jjq.errors import DamagedSegment
 from jjq.format import key_index
-from jjq.format.local_files import has_small_batches
 from jjq.format.sealed import COMPRESSED_ROWS
 from jjq.model import BitmapSnapshot, Segment, TablePart, TableSnapshot, TopicRow
 from jjq.storage.context import Context
@@ -110,7 +109,7 @@ class BitmapCandidate:
         if not source.locate(self.part.partition, segment).local:
             return False
         try:
-            return has_small_batches(source.open_sealed(self.part.partition, segment), segment)
+            return segment.rows <= COMPRESSED_ROWS * len(source.open_sealed(self.part.partition, segment))
         except FileNotFoundError, DamagedSegment:  # the log's readers report it
             return False
 

@@ -30,7 +30,7 @@ _JSON_TYPES = {
 
 type TopicName = Annotated[str, Meta(extra_json_schema={"pattern": TOPIC_NAME})]
 type Start = str | int | dict[str, Any]
-type Bytes = str | dict[str, Any] | None
+Bytes = str | dict[str, Any] | None  # a `type` statement would nest this union in the OpenAPI document
 Columns = Annotated[
     dict[str, str], Meta(description="Types by column name, such as string, decimal(10,2) or list<int32>.")
 ]

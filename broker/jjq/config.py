@@ -10,9 +10,9 @@ from typing import Any
 from jjq.base.checks import check_bool, check_int, parse_size, short_repr
 from jjq.base.clock import format_duration, parse_duration
 from jjq.base.delta_properties import CHANGE_FEED_PROPERTY, FILES_PROPERTY, parse_interval_us
+from jjq.base.names import check_name
 from jjq.base.suggestions import did_you_mean
 from jjq.errors import Hint, InvalidArgument
-from jjq.model import check_name
 
 SYNC_MODES = ("always", "interval", "none")
 TIMESTAMPS = ("broker", "producer")
@@ -29,13 +29,6 @@ DAY_US = 86_400_000_000
 _CHANGE_FEED_HISTORY_US = 7 * DAY_US  # as long as Delta Lake keeps replaced files by default
 GRACE_US = 600_000_000  # how long a file outlives its catalog row, so that planned reads can finish
 REWRITTEN_GRACE_US = 10_000_000  # the same for a local file that maintenance has rewritten; its readers plan again
-EMPTIED = "emptied"  # an entry beside a topic's stored settings: the time and end offsets of its last `empty`
-FROM_PUBLISH = "from_publish"  # such an entry of a topic that is ephemeral only because `publish` created it
-HAD_HISTORY = "had_history"  # an entry beside a topic's stored settings
-# Formats 1 to 3 store one of these before `sync`. The last is also the `key` of a topic that has bases but no key.
-_TYPES_CHANGED = "upgrade jjq (column types changed): "
-_KEYED = "upgrade jjq (keyed topic): "
-_TABLE = "upgrade jjq (sequence_by or history): "
 _MAPPINGS = ("kafka_settings", "properties")
 _MAX_COMMENT_BYTES = 64 << 10  # every refresh of a topic reads them
 
@@ -313,11 +306,6 @@ def normalise_settings(settings: Mapping[str, Any], beside: Sequence[str] = ()) 
     return field_values
 
 
-def to_stored_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the settings as they are stored. They remember a `history_us`, because its bases outlast it."""
-    return {**settings, HAD_HISTORY: True} if has_bases(settings) else dict(settings)
-
-
 def check_keyed_retention(name: str, config: TopicConfig, earlier_configs: Iterable[TopicConfig] = ()) -> None:
     """Refuse a new retention on a keyed topic, because it deletes current rows and makes the table unreadable.
 
@@ -355,23 +343,6 @@ def _removal_hint(settings: Sequence[str]) -> Hint:
         http="set " + ", ".join(f'"{setting}": null' for setting in settings),
         spark="set " + ", ".join(f"{setting} 'none'" for setting in settings),
     )
-
-
-def has_bases(settings: Mapping[str, Any]) -> bool:
-    """Whether a topic has ever had a `history_us`, so that rows may be in a base instead of its log."""
-    return bool(settings.get("history_us") or settings.get(HAD_HISTORY))
-
-
-def has_snapshots(settings: Mapping[str, Any]) -> bool:
-    return bool(settings.get("key")) or has_bases(settings)
-
-
-def from_stored_settings(stored: Any) -> Any:
-    """Return stored settings without the markers that formats 1 to 3 put in `sync` and `key`."""
-    if isinstance(stored, dict) and isinstance(stored.get("sync"), str):
-        stored = stored | {"key": None} if stored.get("key") == _TABLE else stored
-        return stored | {"sync": stored["sync"].removeprefix(_TABLE).removeprefix(_KEYED).removeprefix(_TYPES_CHANGED)}
-    return stored
 
 
 def format_setting(name: str, value: Any) -> str:

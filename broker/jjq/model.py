@@ -23,7 +23,6 @@ from jjq.base.names import visible_name as visible_name
 from jjq.classes.instances import to_instance
 from jjq.errors import InvalidArgument
 from jjq.history.queries import QueryInfo
-from jjq.history.topic_row import SWAP as SWAP
 from jjq.history.topic_row import TopicRow as TopicRow
 
 EPHEMERAL = "#ephemeral"

@@ -4,7 +4,7 @@ import pytest
 
 import jjq
 from jjq import migration, recovery
-from jjq.config import DAY_US, has_bases
+from jjq.config import DAY_US
 from tests.crash.losing import lose_catalog
 from tests.support.cold import maintain
 
@@ -21,7 +21,7 @@ def path(tmp_path):
 def state(location):
     with jjq.open(location, maintenance=False) as store:
         topic = store.topic("t")
-        return topic.config.replaced_history_us, has_bases(topic.row.config), topic.read().read_all().to_pylist()
+        return topic.config.replaced_history_us, topic.row.has_bases, topic.read().read_all().to_pylist()
 
 
 EXPECTED = (30 * DAY_US, False, [{"id": 2}])

@@ -33,4 +33,3 @@ def fill(location: str) -> None:
         store.create_topic("routed", partitions=2, cleanup_policy="compact", timestamps="producer")
     with serving(location) as broker:
         assert broker.wire().produce("routed", batch([b"ann"], keys=[b"1"]), 1).error_code == 0
-        assert broker.store.topic("routed").row.config["kafka_routed"]

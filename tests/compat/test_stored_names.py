@@ -39,11 +39,22 @@ STORED_FIELDS = {
         id starts lineages removed emptied_at shifts copy_lineages lineage_starts""",
     "jjq.history.sink_dead_letters:TargetPosition": "origin topic_id end_offsets",
     "jjq.history.swap_record:BackdatedRange": "partition start end",
-    "jjq.history.swap_record:SwapRecord": """
+    "jjq.history.swap_record:DraftRecord": """
+        mode replaces removed pipes backdated_from_end backdated_if_carried copied is_strict""",
+    "jjq.history.swap_record:RevertRecord": "copy_of base_until corrected_copy",
+    "jjq.history.swap_record:Succession": """
+        continuation pushed_before former_ends backdated before_key changed_block_count""",
+    "jjq.history.swap_record:Tenure": """
         at names origin history_from swapped_at written current_during last_visible_as first_epoch_s
-        changed_settings continues pushed_before former_ends backdated copy_of base_until copies_first_topic
-        corrected_copy mode replaces removed pipes backdated_from_end backdated_if_carried copied is_strict before_key
-        changed_block_count""",
+        changed_settings copies_first_topic""",
+    "jjq.history.topic_state:EarlierNameUse": "name next_version epoch_s",
+    "jjq.history.topic_state:Emptying": "at offsets removed_before",
+    "jjq.history.topic_state:ErasedTimes": "finished_at columns offset_ranges",
+    "jjq.history.topic_state:FormerName": "until version name taken_at epoch_s",
+    "jjq.history.topic_state:Rollback": "backed_up_at restored_at",
+    "jjq.history.topic_state:StoredState": """
+        tenure succession revert draft emptied had_history original_starts closed_early retention_weights kafka_routed
+        redacted predecessor_redacted_at rollbacks former_names took_name_at earlier_use from_publish moving""",
     "jjq.history.versions:Change": "operation removed details",
     "jjq.history.versions:WriteDetails": "command inserted updated deleted statement_id user_metadata",
     "jjq.model:ChannelRow": "id topic_id topic name ack_timeout_us max_attempts ordered dead_letter paused created_at",

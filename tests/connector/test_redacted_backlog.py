@@ -103,6 +103,6 @@ def test_many_later_redactions_do_not_hide_a_loss(store, open_stream):
     start, _ = advance(reader, reader.initialOffset())
     for n in (50, *range(9)):
         store.redact("t", f"id = {n}")
-    assert len(store.topic("t").row.config["redacted"]["times"]) == 8
+    assert len(store.topic("t").row.state.redacted.times) == 8
     with pytest.raises(jjq.DataLoss):
         drain(reader, start)

@@ -185,7 +185,7 @@ def test_a_trim_by_time_warns_of_older_rows_and_a_delete_removes_them(store, cap
 def test_rows_in_order_are_not_recorded_as_backdated(store):
     create_days(store, {10: 1})
     topic = store.overwrite_topic("t", dated({20: 2}), "n = 20")
-    assert not topic.row.swap.backdated
+    assert not topic.row.succession.backdated
 
 
 def test_only_a_draft_takes_backdated_offsets(store):

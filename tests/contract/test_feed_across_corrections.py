@@ -330,11 +330,11 @@ def change_at_random(store, draw, versions):
     elif kind == "replace":
         settings = {"partitions": draw.randrange(1, 4), "timestamps": topic.config.timestamps}
         replace_with(store, pa.table({"n": numbers}), **settings)
-    elif kind == "revert" and topic.row.swap.last_replaced_at:
+    elif kind == "revert" and topic.row.tenure.last_replaced_at:
         store.revert_topic("t", force=True)
     elif kind == "restore":
         store.restore_topic("t", version=draw.choice(versions))
-    elif kind == "grow" and not topic.row.swap.former_ends:
+    elif kind == "grow" and not topic.row.succession.former_ends:
         store.alter_topic("t", partitions=topic.partitions + 1)
     elif kind == "commit":
         kept_segments.add_segment(store, pa.table({"n": numbers}), partition=draw.randrange(topic.partitions))

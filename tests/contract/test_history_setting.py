@@ -5,7 +5,7 @@ import time
 import pytest
 
 import jjq
-from jjq.config import DAY_US, TopicConfig, has_snapshots, replaced_topics_us
+from jjq.config import DAY_US, TopicConfig, replaced_topics_us
 from tests.support.versions import ids
 
 ROWS = [{"id": 1}, {"id": 2}, {"id": 3}]
@@ -40,7 +40,7 @@ def test_history_drops_no_record_and_brings_no_snapshot(store):
     time.sleep(0.005)
     assert store.maintain().errors == []
     assert (topic.offsets()[0].start, topic.count()) == (0, 4)
-    assert not has_snapshots(store.topic("t").row.config)
+    assert not store.topic("t").row.has_snapshots
     assert topic.config.roll_age_us == DAY_US
 
 
@@ -149,16 +149,62 @@ def read_versions(store, versions):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("definition", [{}, {"key": "id"}, {"cleanup_policy": "compact"}], ids=str)
-@pytest.mark.parametrize(("settings", "period"), [({"history": "30 days"}, 30), ({"properties": FEED}, 7)], ids=str)
-def test_replacement_without_a_history_keeps_the_past(store, settings, period, definition):
+@pytest.mark.parametrize(
+    ("settings", "definition", "expected_days"),
+    [
+        ({"history": "30 days"}, {}, (None, 30)),
+        ({"history": "30 days"}, {"key": "id"}, (30, 30)),
+        ({"history": "30 days"}, {"cleanup_policy": "compact"}, (None, 30)),
+        ({"properties": FEED}, {}, (None, 7)),
+        ({"properties": FEED}, {"key": "id"}, (None, 7)),
+        ({"properties": FEED}, {"cleanup_policy": "compact"}, (None, 7)),
+    ],
+    ids=str,
+)
+def test_replacement_without_a_history_keeps_the_past(store, settings, definition, expected_days):
     create(store, **settings)
     ids_by_version = correct_often(store)
-    assert days(store.swap_topic(store.draft_topic("t", schema={"id": int}, **definition))) == (None, period)
-    assert days(store.alter_topic("t", comment="nightly")) == (None, period)
+    assert days(store.swap_topic(store.draft_topic("t", schema={"id": int}, **definition))) == expected_days
+    assert days(store.alter_topic("t", comment="nightly")) == expected_days
     assert store.maintain(grace_us=0).errors == []
     assert read_versions(store, ids_by_version) == ids_by_version
     assert days(store.alter_topic("t", history=None)) == (None, None)
+
+
+@pytest.mark.parametrize(
+    ("settings", "definition", "expected_days"),
+    [
+        ({"key": "id"}, {"key": "id"}, (7, None)),
+        ({"key": "id"}, {"key": "id", "history": "2 days"}, (2, None)),
+        ({"key": "id"}, {}, (None, 7)),
+        ({"key": "id"}, {"cleanup_policy": "compact"}, (7, None)),
+        ({"cleanup_policy": "compact"}, {"cleanup_policy": "compact"}, (7, None)),
+    ],
+    ids=str,
+)
+def test_replacement_of_a_keyed_or_compacted_table_keeps_its_history(store, settings, definition, expected_days):
+    create(store, history="7 days", **settings)
+    assert days(store.swap_topic(store.draft_topic("t", schema={"id": int}, **definition))) == expected_days
+
+
+def test_rows_that_are_deleted_after_a_keyed_replacement_expire(store):
+    create(store, key="id", history="1 ms")
+    draft = store.draft_topic("t", schema={"id": int}, key="id")
+    draft.push_many(ROWS)
+    topic = store.swap_topic(draft)
+    topic.delete(1)
+    time.sleep(0.005)
+    assert store.maintain().errors == []
+    assert topic.read().read_all()["id"].to_pylist() == [2, 3]
+
+
+@pytest.mark.parametrize(("named_by", "expected_days"), [("alter", 7), ("replacement", None)])
+def test_revert_ends_only_a_keyed_history_that_the_replacement_brought(store, named_by, expected_days):
+    create(store, key="id")
+    history = "7 days" if named_by == "replacement" else None
+    store.swap_topic(store.draft_topic("t", schema={"id": int}, key="id", history=history))
+    store.alter_topic("t", history="7 days")
+    assert days(store.revert_topic("t")) == (expected_days, None)
 
 
 @pytest.mark.parametrize(("key", "expected_days"), [(None, (None, 2)), ("id", (2, 2))], ids=str)

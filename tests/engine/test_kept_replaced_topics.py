@@ -27,7 +27,7 @@ def store(tmp_path):
 
 
 def replaced_at(store, topic_id):
-    return store.context.topic_row(topic_id).swap.swapped_at
+    return store.context.topic_row(topic_id).tenure.swapped_at
 
 
 def dormant_ids(store):
@@ -119,7 +119,7 @@ def test_rename_and_repair_keep_every_topic(store, monkeypatch, saves_files):
     if not saves_files:  # as if the process had died after the transaction
         monkeypatch.setattr(store.context.storage.topics, "save_copy", lambda _: None)
     renamed_topic = store.rename_topic("t", "u")
-    assert (kept_ids(store, "u"), len(renamed_topic.row.swap.names)) == (ids, 2)
+    assert (kept_ids(store, "u"), len(renamed_topic.row.tenure.names)) == (ids, 2)
     path = store.context.storage.path
     store.close()
     for file in path.glob("catalog.*"):

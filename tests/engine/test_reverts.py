@@ -173,7 +173,7 @@ def test_copy_forgets_its_oldest_originals_at_a_size_limit(store, monkeypatch):
         versions.append(topic.versions()[0].version)
         topic = overwrite_and_revert(store)
     store.erase_replaced("t")
-    assert len(json.dumps(topic.row.swap.copy_of)) < 1100
+    assert len(json.dumps(topic.row.revert.copy_of)) < 1100
     assert read_ids(topic, version=versions[4]) == [0, 1, 2, 3, 4]
     with pytest.raises(jjq.DataLoss):
         read_ids(topic, version=versions[0])

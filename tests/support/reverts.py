@@ -174,7 +174,7 @@ def _backdated(store):
     earlier_time = history.moments[0][0] - timedelta(microseconds=1)
     store.overwrite_topic("t", [{"id": 6, "n": -1, "_timestamp": earlier_time, "_key": b"6"}], "id = 6")
     store.erase_replaced("t")
-    assert history.topic.row.swap.backdated
+    assert history.topic.row.succession.backdated
     return history
 
 

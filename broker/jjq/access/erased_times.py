@@ -4,23 +4,11 @@ The erased values are not kept.
 """
 
 from collections.abc import Iterable, Sequence
-from typing import NamedTuple
 
+from jjq.history.topic_state import ErasedTimes
 from jjq.model import TopicRow
 
 _MAX_ENTRIES = 8  # older entries are merged
-
-
-class ErasedTimes(NamedTuple):
-    """The time columns that a redaction erased. `offset_ranges` has (partition, start, end) per affected partition."""
-
-    finished_at: int | None
-    columns: Sequence[str]
-    offset_ranges: Sequence[Sequence[int]]
-
-
-def _load_entries(row: TopicRow) -> list[ErasedTimes]:
-    return [ErasedTimes(*entry) for entry in row.config.get("redacted", {}).get("times", ())]
 
 
 def _merge_entries(entries: Sequence[ErasedTimes], finished_at: int | None) -> ErasedTimes:
@@ -35,19 +23,19 @@ def _merge_entries(entries: Sequence[ErasedTimes], finished_at: int | None) -> E
     return ErasedTimes(finished_at, sorted(columns), list(offset_ranges.values()))
 
 
-def with_erased_times(row: TopicRow, new_entries: Iterable[ErasedTimes], finished_at: int | None) -> list[list[object]]:
+def with_erased_times(row: TopicRow, new_entries: Iterable[ErasedTimes], finished_at: int | None) -> list[ErasedTimes]:
     """The entries to store. A redaction that finishes also finishes the entries of interrupted ones."""
-    entries = [entry for entry in _load_entries(row) if entry.finished_at is not None]
-    unfinished_entries = [entry for entry in (*_load_entries(row), *new_entries) if entry.finished_at is None]
+    entries = [entry for entry in row.state.redacted.times if entry.finished_at is not None]
+    unfinished_entries = [entry for entry in (*row.state.redacted.times, *new_entries) if entry.finished_at is None]
     if unfinished_entries:
         entries.append(_merge_entries(unfinished_entries, finished_at))
     if len(entries) > _MAX_ENTRIES:
         oldest, second, *newer = entries
         entries = [_merge_entries([oldest, second], second.finished_at), *newer]
-    return [list(entry) for entry in entries]
+    return entries
 
 
 def erased_times(row: TopicRow, column: str, since: int) -> list[ErasedTimes]:
     """The redactions of a column that had not finished when `last_redacted` was `since`."""
-    column_entries = (entry for entry in _load_entries(row) if column in entry.columns)
+    column_entries = (entry for entry in row.state.redacted.times if column in entry.columns)
     return [entry for entry in column_entries if entry.finished_at is None or entry.finished_at > since]

@@ -18,11 +18,11 @@ def translate(row: TopicRow, old_topic: TopicRow | str | None, partition: int, o
     None, and the offset is taken to be from `row` itself or from a topic whose offsets `row` has kept.
     """
     old_id = old_topic.id if isinstance(old_topic, TopicRow) else old_topic
-    continuation = row.swap.continuation
+    continuation = row.continuation
     if continuation is None or old_id == row.id:
         return TranslatedPosition(offset, is_exact=True, is_past_removals=True, end=offset)
     if isinstance(old_topic, TopicRow):
-        return continuation.translate(old_id, partition, offset, old_topic.swap.continuation)
+        return continuation.translate(old_id, partition, offset, old_topic.continuation)
     return continuation.translate(old_id, partition, offset)
 
 
@@ -50,7 +50,7 @@ def check_range(row: TopicRow, partition: int, start: int | None, end: int, curr
     The range is known to predate that change only if `start` or `end` is below the new topic's first offset. `start` is
     None unless the user gave an offset. `current_end` returns a partition's current end offset.
     """
-    continuation = row.swap.continuation
+    continuation = row.continuation
     if continuation is None or partition >= len(continuation.lowest):
         return
     if end <= max(start or 0, continuation.lowest[partition]):
@@ -69,8 +69,8 @@ def check_end_offsets(row: TopicRow, end_offsets: Mapping[int, int]) -> None:
     at its start offsets in all partitions, so such `end_offsets` raise OffsetOutOfRange. A read of only some partitions
     gets a warning instead, because those partitions may really have been empty.
     """
-    continuation = row.swap.continuation
-    if continuation is None or not continuation.lowest or row.swap.written <= sum(continuation.starts):
+    continuation = row.continuation
+    if continuation is None or not continuation.lowest or row.tenure.written <= sum(continuation.starts):
         return
     first_offsets = dict(enumerate(continuation.starts))
     if any(end > first_offsets.get(partition, 0) for partition, end in end_offsets.items()):

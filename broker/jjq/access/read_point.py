@@ -2,11 +2,10 @@
 
 import json
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, field, fields
 from typing import Protocol
 
 from jjq.base.checks import check_int, short_repr
-from jjq.config import EMPTIED
 from jjq.errors import InvalidArgument
 from jjq.model import LogPosition, PartitionOffsets, TopicRow, is_id
 
@@ -115,12 +114,12 @@ def own_read_point(topic: _Topic) -> ReadPoint:
 
 def last_redacted(row: TopicRow) -> int:
     """Returns the time of the topic's last redaction, or 0."""
-    return int(row.config.get("redacted", {}).get("at", 0))
+    return row.state.redacted.at
 
 
 def table_redacted_at(row: TopicRow) -> int:
     """The last redaction of a topic or of any topic that it has replaced, or 0."""
-    return max(last_redacted(row), int(row.config.get("predecessor_redacted_at", 0)))
+    return max(last_redacted(row), row.state.predecessor_redacted_at)
 
 
 def inherit_redaction_time(old_topic: TopicRow, new_topic: TopicRow) -> TopicRow:
@@ -128,9 +127,9 @@ def inherit_redaction_time(old_topic: TopicRow, new_topic: TopicRow) -> TopicRow
     redacted_at = table_redacted_at(old_topic)
     if redacted_at <= table_redacted_at(new_topic):
         return new_topic
-    return replace(new_topic, config=new_topic.config | {"predecessor_redacted_at": redacted_at})
+    return new_topic.with_state(new_topic.state._replace(predecessor_redacted_at=redacted_at))
 
 
 def last_emptied(row: TopicRow) -> int:
     """Returns the time of the last `Topic.empty`, or 0."""
-    return int((row.config.get(EMPTIED) or {}).get("at", 0))
+    return emptying.at if (emptying := row.state.emptied) else 0

@@ -1,39 +1,27 @@
 """The periods between a backup and its restore. The restored store does not know what its tables held then."""
 
 from collections.abc import Iterable
-from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import Any
 
 from jjq.base.clock import format_iso
 from jjq.errors import DataLoss
 from jjq.history.failovers import Failover
+from jjq.history.topic_state import Rollback
 from jjq.model import TopicRow
-
-ROLLBACKS = "rollbacks"  # an entry beside a topic's stored settings
-
-
-class Rollback(NamedTuple):
-    backed_up_at: int
-    restored_at: int
-
-
-def rollbacks_of(topic: TopicRow) -> list[Rollback]:
-    return [Rollback(*times) for times in topic.config.get(ROLLBACKS, ())]
 
 
 def with_rollback(topic: TopicRow, new_period: Rollback) -> TopicRow:
     """Adds a period to a topic, and joins it with those that it touches."""
-    periods = rollbacks_of(topic)
+    periods = list(topic.state.rollbacks)
     while periods and periods[-1].restored_at >= new_period.backed_up_at:
         earlier_period = periods.pop()
         new_period = new_period._replace(backed_up_at=min(earlier_period.backed_up_at, new_period.backed_up_at))
-    stored_periods = [list(period) for period in (*periods, new_period)]
-    return replace(topic, config=topic.config | {ROLLBACKS: stored_periods})
+    return topic.with_state(topic.state._replace(rollbacks=[*periods, new_period]))
 
 
 def loss_at(topic: TopicRow, name: str, time_us: int, failovers: Iterable[Failover]) -> DataLoss | None:
     """Returns the error for a time between a backup and its restore or during a failover, or None for any other."""
-    for period in rollbacks_of(topic):
+    for period in topic.state.rollbacks:
         if period.backed_up_at < time_us < period.restored_at:
             return _data_loss_error(
                 name,

@@ -17,7 +17,6 @@ from jjq.columns.deferral import due_time_us
 from jjq.columns.frames import find_oversized_row
 from jjq.columns.row_format import CheckedRow, RowFormat
 from jjq.columns.schema import METADATA_TYPES, RAW_SCHEMA, describe_unknown_columns
-from jjq.config import TopicConfig
 from jjq.errors import Hint, InvalidArgument, RecordTooLarge, SchemaMismatch, TopicDeleted
 from jjq.format.codec import crc32c
 from jjq.format.kafka_routing import forbids_hashing
@@ -57,14 +56,13 @@ class TopicState:
         self._row = row
         self._next_partition = itertools.count()
         self._row_format: RowFormat | None = None
-        self._settings: Mapping[str, Any] | None = None
         self._set_row(row)
 
     def _set_row(self, row: TopicRow) -> None:
         """Adopts a definition of the topic, and derives its row format and push limits."""
-        if row.config != self._settings:  # every lookup refreshes, and parsing the settings is slow
-            self.config = TopicConfig.from_dict(row.config)
-            self._settings = row.config
+        if row.stored is not self._row.stored and row.stored == self._row.stored:
+            row = replace(row, stored=self._row.stored)  # every lookup refreshes, and parsing the settings is slow
+        self.config = row.settings
         if row.id != self._row.id:  # another thread has moved the handle to a successor
             return
         self._row = row

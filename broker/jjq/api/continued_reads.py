@@ -41,7 +41,7 @@ def locate_in_successor(
         row = topic.successor_row()
         if row is None:
             return None
-        continuation = row.swap.continuation
+        continuation = row.continuation
         if continuation is None:
             return None
         partitions = range(len(continuation.floors)) if new_partitions else offsets

@@ -12,6 +12,7 @@ from jjq.base.clock import now_us
 from jjq.base.shared_calls import SharedCalls
 from jjq.config import TopicConfig
 from jjq.format.requests import Append
+from jjq.history.stored_config import StoredConfig
 from jjq.model import PartitionOffsets, Position, Positions, TopicRow
 from jjq.start import Edge, offset_of, parse_for
 
@@ -24,7 +25,7 @@ class DryRunTopic(Topic):
             id="",
             name=name,
             partitions=partitions,
-            config=TopicConfig().to_dict(),
+            stored=StoredConfig.of(TopicConfig()),
             schema_version=1,
             created_at=now_us(),
             schema=None,

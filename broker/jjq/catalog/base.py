@@ -5,7 +5,6 @@ Each method is one transaction. Callers hold a partition's lock while they move 
 
 import dataclasses
 import itertools
-import json
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 
@@ -45,6 +44,7 @@ from jjq.catalog.views import is_view
 from jjq.catalog.writers import known_batch
 from jjq.errors import SubscriberBusy, TopicDeleted
 from jjq.history.epochs import TopicLineages
+from jjq.history.stored_config import StoredConfig
 from jjq.history.writer_names import WriterName
 from jjq.model import (
     ChannelRow,
@@ -194,9 +194,11 @@ class Catalog:
     def topic_names(self) -> list[str]:
         return [row[0] for row in self.driver.rows("topic_names")]
 
-    def ephemeral_topics(self) -> list[tuple[str, str | None]]:
+    def ephemeral_topics(self) -> list[tuple[str, str]]:
         """Returns (name, boot ID) for every ephemeral topic."""
-        return [(name, json.loads(config).get("boot_id")) for name, config in self.driver.rows("ephemeral_topics")]
+        return [
+            (name, StoredConfig.parse(config).settings.boot_id) for name, config in self.driver.rows("ephemeral_topics")
+        ]
 
     def pause_topic(self, topic_id: str, name: str, paused: bool) -> None:
         if not self.driver.run("pause_topic", durable=True, topic_id=topic_id, paused=int(paused)):

@@ -1,6 +1,6 @@
 """Stores the bitmaps of corrections, which `format/changed_offsets.py` describes.
 
-The blocks belong to the correction's draft, whose ID its successor keeps. That topic's `SwapRecord` has their number, so
+The blocks belong to the correction's draft, whose ID its successor keeps. That topic's `Succession` has their number, so
 a reader can tell a correction without changed rows from one whose blocks are gone.
 """
 
@@ -22,10 +22,10 @@ def add_blocks(tx: Statements, draft_id: str, replaced_id: str, blocks: Sequence
 
 def read_ranges(reads: Statements | Driver, topic: TopicRow) -> list[ChangedRange] | None:
     """See `TopicLog.changed_ranges`."""
-    if topic.swap.changed_block_count is None:
+    if topic.succession.changed_block_count is None:
         return None
     ranges = [ChangedRange(*row) for row in reads.rows("changed_ranges", topic_id=topic.id)]
-    return ranges if len(ranges) == topic.swap.changed_block_count else None
+    return ranges if len(ranges) == topic.succession.changed_block_count else None
 
 
 def read_blocks(driver: Driver, topic_id: str, name: str, ranges: Sequence[ChangedRange]) -> list[ChangedBlock]:

@@ -9,9 +9,10 @@ older ones only what a read as of a whole minute needs.
 
 import json
 from collections.abc import Mapping, Sequence
-from typing import Any
 
 from jjq.catalog.rows import Driver, Statements
+from jjq.config import TopicConfig
+from jjq.history.stored_config import StoredConfig
 from jjq.model import Segment
 
 RECENT_COMMITS = 10_000
@@ -19,14 +20,14 @@ _LATEST_US = 1 << 62  # leaves room for a sum in 64 bits
 _HOUR_US = 3_600_000_000
 
 
-def has_commit_times(config: Mapping[str, Any]) -> bool:
+def has_commit_times(settings: TopicConfig) -> bool:
     """Whether a topic with these stored settings is in the order of the store's clock."""
-    return config.get("timestamps") != "producer"
+    return settings.timestamps != "producer"
 
 
-def seeks_by_commit(config: Mapping[str, Any]) -> bool:
+def seeks_by_commit(settings: TopicConfig) -> bool:
     """Whether commit times apply to every time that is given as a position, and not only to TIMESTAMP AS OF."""
-    return has_commit_times(config) and (bool(config.get("key")) or config.get("cleanup_policy") == "compact")
+    return has_commit_times(settings) and settings.has_rows_by_key
 
 
 def add_commit(tx: Statements, segments: Mapping[tuple[str, int], Sequence[Segment]], now: int) -> None:
@@ -43,7 +44,7 @@ def add_commit(tx: Statements, segments: Mapping[tuple[str, int], Sequence[Segme
     commit_time = now
     for topic_id, partitions in staged_segments.items():
         [(config, last_time)] = tx.rows("commit_time_basis", topic_id=topic_id)
-        if has_commit_times(json.loads(config)):
+        if has_commit_times(StoredConfig.parse(config).settings):
             # A commit is never dated before the topic's previous commit, or before any of its own records.
             commit_time = max(
                 commit_time, last_time or commit_time, *(files[-1].prefix_max_ts for files in partitions.values())
@@ -65,7 +66,7 @@ def uncommitted_offsets_at(reads: Driver, topic_id: str, ts: int, *, as_of: bool
     """
     first_offsets: dict[int, int] = {}
     for offsets, config in reads.rows("commits_staged_before", topic_id=topic_id, ts=min(max(ts, 0), _LATEST_US)):
-        if not as_of and not seeks_by_commit(json.loads(config or "{}")):
+        if not as_of and not seeks_by_commit(StoredConfig.parse(config or "{}").settings):
             break
         for partition, offset in json.loads(offsets).items():
             first_offsets[int(partition)] = min(offset, first_offsets.get(int(partition), offset))

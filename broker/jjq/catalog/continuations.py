@@ -1,6 +1,5 @@
 """Finds the successor of a corrected topic, and moves its writers and consumers there."""
 
-import json
 import uuid
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -9,8 +8,8 @@ from jjq.catalog.pipes import PipeProgress, PipeRow
 from jjq.catalog.rows import Driver, Statements, topic_row
 from jjq.errors import TopicInUse
 from jjq.history.continuation import CopiedPartition
-from jjq.history.swap_record import SwapRecord
-from jjq.model import DRAFT_PREFIX, SWAP, TopicRow, visible_name
+from jjq.history.stored_config import StoredConfig
+from jjq.model import DRAFT_PREFIX, TopicRow, visible_name
 
 _WRITER_MOVES = (
     "copy_pause",
@@ -48,7 +47,7 @@ def pushed_totals(tx: Statements, topic: TopicRow) -> tuple[int, int]:
 
 def numbered_by(topic_id: str, config: str) -> str:
     """`TopicRow.numbered_by` from stored settings, which are parsed only for a corrected topic."""
-    continuation = SwapRecord.load(json.loads(config).get(SWAP, {})).continuation if "numbered_by" in config else None
+    continuation = StoredConfig.parse(config).state.succession.continuation if "numbered_by" in config else None
     return continuation.numbered_by if continuation else topic_id
 
 

@@ -92,7 +92,7 @@ def maintain(driver: Driver) -> None:
         topic = topic_row((*row[:6], None))  # the schema is not needed, so it is not parsed
         if may_have_expired and (expired_version := _last_expired(driver, topic)) is not None:
             driver.run("drop_feed_versions_before", durable=False, topic_id=topic_id, number=expired_version.number)
-        if last_old_number and not topic.config.get("key"):
+        if last_old_number and not topic.settings.key:
             after_number = last_old_number - _THINNED_AT_ONCE
             driver.run(
                 "thin_feed_versions", durable=False, topic_id=topic_id, after=after_number, number=last_old_number

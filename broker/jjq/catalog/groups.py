@@ -9,7 +9,6 @@ from jjq.base.checks import counted, short_repr
 from jjq.catalog.continuations import numbered_by
 from jjq.catalog.retention import awaited_groups
 from jjq.catalog.rows import Driver, Statements, check_current, topic_row, transaction
-from jjq.config import TopicConfig
 from jjq.errors import GroupBusy, GroupNotFound, InvalidArgument
 from jjq.model import GroupOffset
 
@@ -222,7 +221,7 @@ class GroupCatalog:
         if any(used_at is None for _, used_at in unused_groups):
             self._driver.run("date_groups", durable=False, now=now)
         topics = map(topic_row, self._driver.rows("topics"))
-        waits = {topic.id: TopicConfig.from_dict(topic.config).retention_waits for topic in topics}
+        waits = {topic.id: topic.settings.retention_waits for topic in topics}
         awaited_names = {row.name for row in awaited_groups(self._driver, waits)}
         return [name for name, _ in unused_groups if name not in awaited_names and self.drop(name, now - age_us)]
 

@@ -9,49 +9,32 @@ both cases, Kafka's epochs continue above those of the other topic.
 """
 
 import json
-from dataclasses import replace
-from typing import NamedTuple
 
 from jjq.catalog import versions
 from jjq.catalog.meta_keys import Meta
 from jjq.catalog.rows import Driver, Statements
 from jjq.history.epochs import epoch_s, last_epoch_s
-from jjq.history.swap_record import SwapRecord
-from jjq.history.versions import EARLIER_USE, FORMER_NAMES, TOOK_NAME_AT, EarlierNameUse
-from jjq.model import SWAP, TopicRow, is_hidden
+from jjq.history.stored_config import StoredConfig
+from jjq.history.topic_state import EarlierNameUse, FormerName
+from jjq.model import TopicRow, is_hidden
 
-_INHERITED = (FORMER_NAMES, EARLIER_USE, TOOK_NAME_AT)
 _MAX_FORMER_NAMES = 8
 _DELETED_CHARACTERS = 16_000  # a few hundred names, each on a line
 
 
-class _FormerName(NamedTuple):
-    until: int
-    version: int  # that of the rename or deletion
-    name: str
-    taken_at: int = 0  # when the topic took that name from another, if it did
-    epoch_s: int = 0  # its `last_epoch_s` under that name
-
-
-def _former_names(topic: TopicRow) -> list[_FormerName]:
-    return [_FormerName(*fields) for fields in topic.config.get(FORMER_NAMES, ())]
-
-
-def _uses_of(reads: Statements | Driver, name: str, except_table_id: str | None = None) -> list[_FormerName]:
+def _uses_of(reads: Statements | Driver, name: str, except_table_id: str | None = None) -> list[FormerName]:
     """Returns the renames and deletions that have freed a name."""
     quoted_name = json.dumps(name)
-    entries = []
+    freed_names = list[FormerName]()
     for topic_id, text in reads.rows("freed_names", key=Meta.DELETED_NAMES.key()):
         # The row without a topic ID lists the names of deleted topics. Its last line may have been cut short.
         if topic_id is None:
             complete_lines = text.split("\n")[:-1]
-            entries += [json.loads(line) for line in complete_lines if quoted_name in line]
+            freed_names += [FormerName(*json.loads(line)) for line in complete_lines if quoted_name in line]
             continue
-        config = json.loads(text)
-        table_id = SwapRecord.load(config.get(SWAP, {})).origin or topic_id
-        if table_id != except_table_id:
-            entries += config.get(FORMER_NAMES, ())
-    freed_names = [_FormerName(*fields) for fields in entries]
+        state = StoredConfig.parse(text).state
+        if (state.tenure.origin or topic_id) != except_table_id:
+            freed_names += state.former_names
     return [use for use in freed_names if use.name == name]
 
 
@@ -67,12 +50,12 @@ def with_earlier_use(topic: TopicRow, use: EarlierNameUse) -> TopicRow:
     """Records in a new topic that its name has been used, if it has."""
     if not (use.next_version or use.epoch_s):
         return topic
-    return replace(topic, config=topic.config | {EARLIER_USE: list(use)})
+    return topic.with_state(topic.state._replace(earlier_use=use))
 
 
 def first_lineage(topic: TopicRow) -> int:
     """Returns the lineage of a new topic. It is 0, unless that would repeat an epoch of the name's earlier topic."""
-    issued_s = EarlierNameUse.load(topic.config).epoch_s
+    issued_s = topic.state.earlier_use.epoch_s
     if issued_s < epoch_s(topic.created_at, 0):
         return 0
     return issued_s
@@ -80,21 +63,15 @@ def first_lineage(topic: TopicRow) -> int:
 
 def record_deletion(tx: Statements, topic: TopicRow, now: int) -> None:
     """Records the current and former names of a topic that is being deleted, so that their reuse can be detected."""
-    if is_hidden(topic.name) or topic.config.get("ephemeral"):
+    if is_hidden(topic.name) or topic.settings.ephemeral:
         return
     last_version = versions.find_latest(tx, topic.table_id)
     next_version = last_version.number + 1 if last_version else 0
     lineages = [bounds.lineage for bounds in versions.closed_offsets(tx, topic.id)]
     issued_s = last_epoch_s(topic.created_at, lineages)
-    names = [_FormerName(now, next_version, topic.name, epoch_s=issued_s), *_former_names(topic)]
+    names = [FormerName(now, next_version, topic.name, epoch_s=issued_s), *topic.state.former_names]
     lines = "".join(json.dumps(name) + "\n" for name in names)
     tx.run("add_deleted_names", key=Meta.DELETED_NAMES.key(), lines=lines, characters=_DELETED_CHARACTERS)
-
-
-def inherit_names(old_topic: TopicRow, new_topic: TopicRow) -> TopicRow:
-    """Gives a topic's former names, and the earlier use of its own, to its replacement."""
-    settings = {key: old_topic.config[key] for key in _INHERITED if key in old_topic.config}
-    return replace(new_topic, config=new_topic.config | settings)
 
 
 def record_rename(
@@ -109,19 +86,14 @@ def record_rename(
     If another table has had the new name since this topic last did, the version numbers continue after that table's,
     and the topic records when it took the name.
     """
-    own_names = _former_names(old_topic)
-    never_used = _FormerName(0, 0, new_topic.name)
+    own_names = list(old_topic.state.former_names)
+    never_used = FormerName(0, 0, new_topic.name)
     last_use = max((use for use in own_names if use.name == new_topic.name), default=never_used)
     other_uses = [use for use in _uses_of(tx, new_topic.name, new_topic.table_id) if use.until > last_use.until]
     min_version = max((use.version for use in other_uses), default=0)
     number = versions.record_rename(tx, new_topic, before, after, min_version)
     issued_s = last_epoch_s(old_topic.created_at, before.lineages)
-    own_names.append(
-        _FormerName(new_topic.named_at, number, old_topic.name, old_topic.config.get(TOOK_NAME_AT, 0), issued_s)
-    )
-    config = new_topic.config | {FORMER_NAMES: [list(use) for use in own_names[-_MAX_FORMER_NAMES:]]}
-    if other_uses:
-        config[TOOK_NAME_AT] = new_topic.named_at
-    elif TOOK_NAME_AT in config:
-        config[TOOK_NAME_AT] = last_use.taken_at
-    return replace(new_topic, config=config)
+    own_names.append(FormerName(new_topic.named_at, number, old_topic.name, old_topic.state.took_name_at, issued_s))
+    took_name_at = new_topic.named_at if other_uses else last_use.taken_at
+    state = new_topic.state._replace(former_names=own_names[-_MAX_FORMER_NAMES:], took_name_at=took_name_at)
+    return new_topic.with_state(state)

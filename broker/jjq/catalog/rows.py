@@ -12,8 +12,9 @@ from typing import Any, Concatenate, Protocol
 import pyarrow as pa
 
 from jjq.base.names import DRAFT_PREFIX, check_name_is_current
-from jjq.config import MAX_PARTITIONS, from_stored_settings, to_stored_settings
+from jjq.config import MAX_PARTITIONS
 from jjq.errors import Hint, InvalidArgument, StagedFileMissing, StoreFormat, TopicDeleted
+from jjq.history.stored_config import StoredConfig
 from jjq.model import Segment, StagedFile, TopicRow, segment_to_json, visible_name
 
 MAX_OFFSET = 1 << 62  # beyond the end of any partition
@@ -106,7 +107,7 @@ Positions = dict[str, dict[int, tuple[int, int]]]
 
 def topic_row(row: tuple[Any, ...]) -> TopicRow:
     try:
-        config = from_stored_settings(json.loads(row[3]))
+        config = StoredConfig.parse(row[3])
         if not (isinstance(row[2], int) and 1 <= row[2] <= MAX_PARTITIONS):
             raise ValueError(f"invalid partition count {row[2]}")
     except (TypeError, ValueError, RecursionError) as error:
@@ -137,7 +138,7 @@ def insert_topic(tx: Statements, topic: TopicRow, schemas: Mapping[int, pa.Schem
         id=topic.id,
         name=topic.name,
         partitions=topic.partitions,
-        config=_stored_config(topic),
+        config=topic.stored.to_json(),
         schema_version=topic.schema_version,
         created_at=topic.created_at,
     )
@@ -152,12 +153,8 @@ def update_topic(tx: Statements, topic: TopicRow) -> None:
 
 def topic_update(topic: TopicRow) -> dict[str, Any]:
     """The values of the statement `update_topic`."""
-    config = _stored_config(topic)
+    config = topic.stored.to_json()
     return {"id": topic.id, "config": config, "schema_version": topic.schema_version, "partitions": topic.partitions}
-
-
-def _stored_config(topic: TopicRow) -> str:
-    return json.dumps(to_stored_settings(topic.config))
 
 
 def insert_schema(tx: Statements, topic_id: str, version: int, schema: pa.Schema | None) -> None:

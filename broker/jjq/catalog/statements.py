@@ -1,14 +1,26 @@
 """Loads the catalog's named statements and the scripts that define its tables."""
 
+import json
 import re
 from importlib import resources
 
 from jjq.catalog import meta_keys
+from jjq.history.continuation import CORRECT
 
-# Text that statements include as `{name}`.
+
+def _config_pattern(name: str, value: object) -> str:
+    """Returns the pattern for LIKE that finds an entry in a topic's stored settings and state."""
+    return f"'%{json.dumps(name)}: {json.dumps(value)}%'"
+
+
+# Text that statements include as `{name}`. Only these fragments know how `topics.config` is written.
 _FRAGMENTS = {
+    "ephemeral": _config_pattern("ephemeral", True),
+    "producer_timestamps": _config_pattern("timestamps", "producer"),
+    "correcting": _config_pattern("mode", CORRECT),
+    "renamed": """'%"former_names": %'""",
     "is_earlier": "substr(name, 1, 10) = '#replaced-'",  # the condition of the index `earlier_topics`
-    "replaced_at": (  # that index's second column: `SwapRecord.swapped_at` as text
+    "replaced_at": (  # that index's second column: `Tenure.swapped_at` as text
         """CASE instr(config, '"swapped_at": ') WHEN 0 THEN '' """
         """ELSE substr(config, instr(config, '"swapped_at": ') + 14, 16) END"""
     ),

@@ -129,7 +129,7 @@ def accepts_records(new_topic: TopicRow, old_topic: TopicRow) -> bool:
 
 
 def _key_definition(topic: TopicRow) -> object:
-    if topic.schema is None or not (key := topic.config.get("key")):
+    if topic.schema is None or not (key := topic.settings.key):
         return None
     columns = [(field.name, field.type, (field.metadata or {}).get(KEY_FORM)) for field in map(topic.schema.field, key)]
-    return columns, topic.partitions, topic.config.get("sequence_by")
+    return columns, topic.partitions, topic.settings.sequence_by

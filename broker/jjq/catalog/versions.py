@@ -12,7 +12,6 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from jjq.catalog.rows import MAX_OFFSET, Driver, Statements
-from jjq.config import EMPTIED, has_bases
 from jjq.history.epochs import MIN_CLOCK_LINEAGE
 from jjq.history.versions import UNKNOWN, Change, WriteDetails
 from jjq.model import PartitionOffsets, TopicRow, is_hidden
@@ -105,11 +104,11 @@ def _version_row(row: Sequence[Any]) -> VersionRow:
 
 def _counts_rows(topic: TopicRow) -> bool:
     """Whether each record of the log is one row of the table."""
-    return not (topic.config.get("key") or has_bases(topic.config))
+    return not (topic.settings.key or topic.has_bases)
 
 
 def record_creation(tx: Statements, topic: TopicRow, lineage: int) -> None:
-    if not (is_hidden(topic.name) or topic.config.get("ephemeral")):
+    if not (is_hidden(topic.name) or topic.settings.ephemeral):
         state = VersionState(topic.id, topic.schema_version, 0, [0] * topic.partitions, [lineage] * topic.partitions)
         tx.run("add_version", **_values(topic, VersionRow(0, topic.created_at, VersionSummary("create"), state)))
 
@@ -124,7 +123,7 @@ def record_commit(
     now: int,
 ) -> None:
     """Records the table version of a commit. In a keyed topic, deletion records do not count as added rows."""
-    removed_rows = change.removed if topic.config.get("key") else 0
+    removed_rows = change.removed if topic.settings.key else 0
     added_rows = max(0, after.records - before.records - (removed_rows or 0))
     summary = VersionSummary(change.operation, added_rows, removed_rows, writer)
     _record_version(tx, topic, before, after, summary, change.details, now)
@@ -195,7 +194,7 @@ def save_alteration(tx: Statements, old_topic: TopicRow, new_topic: TopicRow, up
 
     The same round trip records a table version if the topic's schema or partition count changes, or it is emptied.
     """
-    is_emptied = old_topic.config.get(EMPTIED) != new_topic.config.get(EMPTIED)
+    is_emptied = old_topic.state.emptied != new_topic.state.emptied
     is_altered = (old_topic.schema_version, old_topic.partitions) != (new_topic.schema_version, new_topic.partitions)
     if is_hidden(new_topic.name) or not (is_emptied or is_altered):
         tx.run("update_topic", **update)
@@ -205,10 +204,10 @@ def save_alteration(tx: Statements, old_topic: TopicRow, new_topic: TopicRow, up
     last_version = _version_row(rows[0][5:]) if rows[0][4] else None
     before = VersionState.of(old_topic, offsets[: old_topic.partitions])
     summary = VersionSummary("alter")
-    # Emptying has already moved the start offsets, so their earlier sum comes from the topic's settings.
-    if is_emptied:
-        before = before._replace(starts=new_topic.config[EMPTIED]["removed_before"])
-        now = new_topic.config[EMPTIED]["at"]
+    # Emptying has already moved the start offsets, so their earlier sum comes from the topic's state.
+    if is_emptied and (emptying := new_topic.state.emptied):
+        before = before._replace(starts=emptying.removed_before)
+        now = emptying.at
         summary = VersionSummary("empty", 0, before.records if _counts_rows(new_topic) else None)
     _add_version(tx, new_topic, last_version, before, VersionState.of(new_topic, offsets), summary, now, update)
 
@@ -300,7 +299,7 @@ def _infer_summary(topic: TopicRow, old_state: VersionState | None, new_state: V
         operation = "recover"
     else:
         operation = "alter"
-    removed_rows = None if topic.config.get("key") else trimmed_rows
+    removed_rows = None if topic.settings.key else trimmed_rows
     return VersionSummary(operation, added_rows, removed_rows)
 
 

@@ -27,7 +27,6 @@ from jjq.cli.progress import ReportProgress, progress_bar
 from jjq.cli.usage import UsageError
 from jjq.columns import compute as pc
 from jjq.columns.schema import METADATA_TYPES
-from jjq.config import has_bases
 from jjq.loading.csv_syntax import FORMULA_START
 from jjq.loading.sources import FORMAT_BY_SUFFIX, InputFile
 from jjq.scans.default_rows import names_log_column
@@ -185,7 +184,7 @@ def _open_rows(topic: jjq.Topic, changes: bool, start: Any, **selection: Any) ->
 
 def _expected_rows(topic: jjq.Topic, partitions: list[int] | None, selection: dict[str, Any]) -> int | None:
     """Estimate the rows of an export from its offsets. Return None if only reading them could tell."""
-    if selection["where"] is not None or selection["latest_by_key"] or has_bases(topic.row.config):
+    if selection["where"] is not None or selection["latest_by_key"] or topic.row.has_bases:
         return None
     try:
         start_offsets = topic.resolve(selection["start"], partitions=partitions)

@@ -35,6 +35,7 @@ from jjq.format.sealed import BATCH_BYTES
 from jjq.format.statistics import Bounds, ColumnTest, Outline
 from jjq.history.continuation import CopiedPartition
 from jjq.history.failovers import Failover
+from jjq.history.stored_config import StoredConfig
 from jjq.history.swap_record import BackdatedRange
 from jjq.history.versions import FeedPage, FeedVersion, ReplacedBy, Version, WriteDetails
 from jjq.model import (
@@ -61,7 +62,15 @@ _TRIM_S = 600.0  # the broker may copy a segment of every partition
 
 
 def unpack_topic(packed: dict[str, Any]) -> TopicRow:
-    return TopicRow(**{**packed, "schema": wire.unpack_schema(packed["schema"])})
+    return TopicRow(
+        packed["id"],
+        packed["name"],
+        packed["partitions"],
+        StoredConfig(packed["config"]),
+        packed["schema_version"],
+        packed["created_at"],
+        wire.unpack_schema(packed["schema"]),
+    )
 
 
 def _group_into_messages(requests: Sequence[tuple[int, Append]], max_bytes: int) -> Iterator[list[tuple[int, Append]]]:

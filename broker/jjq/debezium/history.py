@@ -16,7 +16,6 @@ import pyarrow as pa
 from jjq.api.topic import Topic
 from jjq.columns import compute
 from jjq.columns.declared_key import DELETED
-from jjq.config import has_bases
 from jjq.debezium.events import (
     CREATE,
     DELETE,
@@ -224,7 +223,7 @@ class History:
         wanted_keys = {key_of(row, names) for row in key_rows}
         candidates = pa.array([row[names[0]] for row in key_rows])
         # If old history has been removed, start from the rows as they were at the first retained offsets.
-        has_base_snapshot = has_bases(topic.row.config) and has_had_records(topic.row, start_offsets.values())
+        has_base_snapshot = topic.row.has_bases and has_had_records(topic.row, start_offsets.values())
         base_batches = (
             topic.read(end=start_offsets, metadata=["_headers"], latest_by_key=True) if has_base_snapshot else ()
         )

@@ -8,13 +8,12 @@ from typing import Any
 import pyarrow as pa
 
 from jjq.catalog.base import Catalog
-from jjq.config import MAX_PARTITIONS, from_stored_settings, to_stored_settings
+from jjq.config import MAX_PARTITIONS
 from jjq.directory import layout
 from jjq.directory.root import FORMAT
 from jjq.errors import StoreFormat, TopicDeleted
+from jjq.history.stored_config import StoredConfig
 from jjq.model import TopicRow, check_name, visible_name
-
-MOVING = "moving"  # an entry beside the settings of a hidden topic, while a transaction may be making it visible
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +42,8 @@ def differs(store: Path, catalog: Catalog, row: TopicRow) -> bool:
     if saved_body is None:
         return True
     saved_body.pop("keeps_offsets", None)  # releases up to 0.17.0 wrote it
-    saved_body["config"] = from_stored_settings(saved_body.get("config"))
+    if isinstance(config := saved_body.get("config"), dict):
+        saved_body["config"] = StoredConfig.load(config).entries
     return _without_end_offsets(saved_body) != _without_end_offsets(_build_body(catalog, row, False))
 
 
@@ -91,7 +91,7 @@ def _build_body(catalog: Catalog, row: TopicRow, deleted: bool) -> dict[str, Any
         "id": row.id,
         "name": row.name,
         "partitions": row.partitions,
-        "config": json.loads(json.dumps(to_stored_settings(row.config))),  # as it reads back, with lists for tuples
+        "config": json.loads(row.stored.to_json()),  # as it reads back, with lists for tuples
         "schema_version": row.schema_version,
         "created_at": row.created_at,
         "deleted": deleted,
@@ -125,7 +125,7 @@ def parse(body: dict[str, Any] | None, topic_id: str) -> TopicFile | None:
             topic_id,
             str(body["name"]),
             int(body["partitions"]),
-            from_stored_settings(dict(body["config"])),
+            StoredConfig.load(body["config"]),
             version,
             int(body["created_at"]),
             schemas[version],

@@ -4,7 +4,6 @@ import contextlib
 import itertools
 import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import replace
 from pathlib import Path
 
 from jjq.base import filesystem
@@ -199,12 +198,12 @@ class _TopicLock:
         """Surrounds a transaction that renames the topic, and then updates its file.
 
         The transaction may make a hidden topic visible just before a crash. The topic's file is therefore marked as
-        MOVING first, so that repair does not let the topic expire.
+        `moving` first, so that repair does not let the topic expire.
         """
         row = self._row
         try:
             if is_hidden(row.name):
-                topic_file.write(self._root, self._catalog, replace(row, config=row.config | {topic_file.MOVING: True}))
+                topic_file.write(self._root, self._catalog, row.with_state(row.state._replace(moving=True)))
             self._locks.check()
             yield
         finally:

@@ -25,7 +25,6 @@ from jjq.base.patterns import compile_glob
 from jjq.catalog.groups import GroupCatalog
 from jjq.catalog.views import ViewCatalog
 from jjq.catalog.writers import described_writers, writer_lookup
-from jjq.config import FROM_PUBLISH
 from jjq.engine import conditions, topics
 from jjq.engine.awaited_end_offsets import AwaitedEndOffsets
 from jjq.engine.channels import admin as channel_admin
@@ -47,6 +46,7 @@ from jjq.engine.writer_positions import EngineWriterPositions
 from jjq.format.requests import Append
 from jjq.format.statistics import Bounds
 from jjq.history.epochs import TopicLineages
+from jjq.history.topic_state import StoredState
 from jjq.model import (
     EPHEMERAL,
     Commit,
@@ -347,7 +347,7 @@ class Engine(Backend):
         count = sum(subscription.matches(name) for subscription in self.context.coordinator.subscriptions())
 
         def create() -> Topic:
-            state = {} if name.endswith(EPHEMERAL) else {FROM_PUBLISH: True}
+            state = StoredState(from_publish=not name.endswith(EPHEMERAL))
             row = topics.create(self.context, name, 1, None, False, {"ephemeral": True}, stored_state=state)
             return open_topic(self.context, row)
 

@@ -12,7 +12,6 @@ import pyarrow as pa
 from jjq.api.topic import Topic
 from jjq.base.background import map_concurrently
 from jjq.columns import compute as pc
-from jjq.config import has_snapshots
 from jjq.engine.snapshots.files import FullSnapshotFile, UnusableSnapshot
 from jjq.engine.snapshots.locator import SnapshotLocator
 from jjq.engine.topic_log import context_of, log_reader
@@ -40,7 +39,7 @@ def base_snapshots_of(topic: Topic, partitions: Sequence[int] = ()) -> dict[int,
 
 def may_have_bases(topic: Topic) -> bool:
     """Whether to query for bases. A compacted topic counts, because it may have gained a history since the refresh."""
-    return has_snapshots(topic.row.config) or topic.config.cleanup_policy == "compact"
+    return topic.row.has_snapshots or topic.config.cleanup_policy == "compact"
 
 
 @contextlib.contextmanager

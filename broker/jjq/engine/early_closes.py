@@ -1,17 +1,12 @@
 """Remembers which segments a change to their topic closed early, so that `retention_segments` does not count them."""
 
 from collections.abc import Sequence
-from dataclasses import replace
 
-from jjq.config import TopicConfig
 from jjq.model import TopicRow
 from jjq.storage.context import Context
 from jjq.storage.contracts import OffsetRange, TopicLock
 from jjq.storage.retention import Weight, Weighting, find_expired
 from jjq.storage.upkeep import ExpiredSegments
-
-CLOSED_EARLY = "closed_early"  # beside a topic's stored settings: the partition and end offset of each such segment
-WEIGHTS = "retention_weights"  # likewise, the partition and `Weight` of segments that a correction has changed
 
 
 def close_early(context: Context, lock: TopicLock, topic: TopicRow) -> TopicRow:
@@ -20,7 +15,7 @@ def close_early(context: Context, lock: TopicLock, topic: TopicRow) -> TopicRow:
     The segments are recorded as closed early. Otherwise `retention_segments` would count them, and older segments would
     expire too soon.
     """
-    if topic.config.get("retention_segments") is None:
+    if topic.settings.retention_segments is None:
         lock.close_active("altered")
         return topic
     end_offsets_before = {(row.partition, row.end_offset) for row in context.catalog.partitions(topic.id)}
@@ -34,17 +29,17 @@ def close_early(context: Context, lock: TopicLock, topic: TopicRow) -> TopicRow:
         }
         topic = context.topic_row(topic.id)
         early_end_offsets = new_end_offsets | retained_end_offsets.intersection(
-            map(tuple, topic.config.get(CLOSED_EARLY, ()))
+            map(tuple, topic.state.closed_early or ())
         )
-        topic = replace(topic, config=topic.config | {CLOSED_EARLY: sorted(map(list, early_end_offsets))})
+        topic = topic.with_state(topic.state._replace(closed_early=sorted(map(list, early_end_offsets))))
         lock.save(topic)
     return topic
 
 
 def weighting_of(topic: TopicRow, partition: int) -> Weighting:
     return Weighting(
-        {end for number, end in topic.config.get(CLOSED_EARLY, ()) if number == partition},
-        [Weight(*entry[1:]) for entry in topic.config.get(WEIGHTS, ()) if entry[0] == partition],
+        {end for number, end in topic.state.closed_early or () if number == partition},
+        [Weight(*entry[1:]) for entry in topic.state.retention_weights if entry[0] == partition],
     )
 
 
@@ -55,8 +50,8 @@ def shorten_expired_prefixes(
 
     The backend found `expired_prefixes` by counting every segment in full, so they may include too many.
     """
-    config = TopicConfig.from_dict(topic.config)
-    if not (config.retention_segments or config.retention_bytes) or CLOSED_EARLY not in topic.config:
+    config = topic.settings
+    if not (config.retention_segments or config.retention_bytes) or topic.state.closed_early is None:
         return expired_prefixes
     prefixes = []
     source = context.reader(topic.id, topic.name).source

@@ -67,7 +67,7 @@ class FeedCommits:
         rows = feed_versions.read_after(driver, topic, start_row.number if start_row else -1, count) if count else []
         times = []
         thinned_until = -1
-        if with_times and rows and commit_times.has_commit_times(topic.config):
+        if with_times and rows and commit_times.has_commit_times(topic.settings):
             times = self._commit_times(
                 start_row.recorded_at - _EARLY_US if start_row else 0, self._valid_end_offsets(rows[-1])
             )
@@ -84,7 +84,7 @@ class FeedCommits:
         return FeedVersion(row.number, row.recorded_at, row.operation == "push", is_exact, self._valid_end_offsets(row))
 
     def _thinned_until(self) -> int:
-        if commit_times.seeks_by_commit(self._topic.config):
+        if commit_times.seeks_by_commit(self._topic.settings):
             return -1
         return commit_times.thinned_until(self._driver, self._topic.id) or -1
 
@@ -114,7 +114,7 @@ class FeedCommits:
         min_offsets = [0] * len(partitions)
         max_offsets = [MAX_OFFSET] * len(partitions)
         is_exact = True
-        if has_times := commit_times.has_commit_times(self._topic.config):
+        if has_times := commit_times.has_commit_times(self._topic.settings):
             self._reader.await_time(partitions, ts)
             is_exact = ts > self._thinned_until() or ts % MINUTE_US == 0
         else:

@@ -39,7 +39,7 @@ def state_before(context: Context, topic: TopicState, ts_us: int) -> PastState:
     reader = context.reader(topic.id, topic.name)
     partitions = range(topic.partitions)
     thinned_until_us = None
-    if by_commit := has_commit_times(topic.row.config):
+    if by_commit := has_commit_times(topic.row.settings):
         reader.await_time(partitions, ts_us)
     end_offsets = [offsets.end for offsets in reader.source.offsets(partitions)]
     if by_commit:
@@ -48,7 +48,7 @@ def state_before(context: Context, topic: TopicState, ts_us: int) -> PastState:
             end if first is None else min(first, end) for first, end in zip(seek_offsets, end_offsets, strict=True)
         ]
         thinned_until_us = (
-            None if seeks_by_commit(topic.row.config) else thinned_until(context.catalog.driver, topic.id)
+            None if seeks_by_commit(topic.row.settings) else thinned_until(context.catalog.driver, topic.id)
         )
     return PastState(end_offsets, last_removal(context.catalog.driver, topic.id), thinned_until_us)
 
@@ -67,7 +67,7 @@ def check_end(context: Context, topic: TopicState, ts_us: int) -> None:
     if has_earlier_records:
         return
     start_offsets = {offsets.partition: offsets.start for offsets, _ in seeks}
-    if topic.row.swap.backdated and count_older_rows(cast(TableSource, topic), format_iso(ts_us), start_offsets):
+    if topic.row.succession.backdated and count_older_rows(cast(TableSource, topic), format_iso(ts_us), start_offsets):
         return
     check_replaced(topic, [At(ts_us)])
 
@@ -124,7 +124,7 @@ def _find_holders(context: Context, topic: TopicRow, topic_ids: Collection[str])
 
 
 def _original_ids(copy: TopicRow) -> set[str]:
-    return {original["id"] for original in copy.swap.copy_of}
+    return {original.id for original in copy.revert.copy_of}
 
 
 def _state_in(topic: TopicRow, state: versions.VersionState, recorded_at: int) -> versions.VersionState | None:
@@ -134,7 +134,7 @@ def _state_in(topic: TopicRow, state: versions.VersionState, recorded_at: int) -
     """
     if state.topic_id == topic.id:
         return state
-    reverted_topic = topic.swap.reverted_topic(state.topic_id)
+    reverted_topic = topic.revert.reverted_topic(state.topic_id)
     if reverted_topic is None or recorded_at < reverted_topic.emptied_at:
         return None
     positions = reverted_topic.positions_in_copy(state.end_positions, state.starts)
@@ -210,7 +210,7 @@ def _try_record_version(context: Context, topic: TopicRow, for_feed: bool, end_o
 
 def _time_before(context: Context, topic: TopicRow, offsets: dict[int, int]) -> int | None:
     """The last time at which none of these records had been pushed, if that is known."""
-    if offsets and has_commit_times(topic.config):
+    if offsets and has_commit_times(topic.settings):
         with contextlib.suppress(DataLoss):
             return min(time for _, time in context.reader(topic.id, topic.name).with_timestamps(offsets).values()) - 1
     return None

@@ -7,17 +7,16 @@ returns.
 import contextlib
 import time
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import replace
 from typing import Any
 
-from jjq.access.erased_times import ErasedTimes, with_erased_times
+from jjq.access.erased_times import with_erased_times
 from jjq.access.read_point import last_redacted
 from jjq.api.topic import Topic
 from jjq.engine.topic_log import context_of
 from jjq.errors import StoreError, TopicDeleted
+from jjq.history.topic_state import ErasedTimes, RedactionRecord
 from jjq.model import TopicRow
 
-REDACTED = "redacted"  # an entry beside a topic's stored settings
 RECHECK_S = 1.0
 
 
@@ -25,8 +24,8 @@ def with_redaction(
     row: TopicRow,
     now: int,
     erased_times: Iterable[ErasedTimes],
-    keys_end: Mapping[str, int],
-    effects: Sequence[Mapping[str, Any]],
+    keys_end: Mapping[int, int],
+    effects: Sequence[dict[str, Any]],
     *,
     finished: bool,
 ) -> TopicRow:
@@ -35,21 +34,15 @@ def with_redaction(
     `keys_end` has, by partition, the offset after the last record that loses its key but keeps values.
     """
     now = max(now, last_redacted(row) + 1)  # streams rely on the order, even if the clock steps back
-    entry = {"at": now, "finished": finished, "times": with_erased_times(row, erased_times, now if finished else None)}
-    if key_end_offsets := [*row.config.get(REDACTED, {}).get("keys_end", {}).items(), *keys_end.items()]:
-        entry["keys_end"] = dict(sorted(key_end_offsets))  # the highest of each partition
-    if effects and not finished:
-        entry["effects"] = effects
-    return replace(row, config=row.config | {REDACTED: entry})
-
-
-def unreported_effects(row: TopicRow) -> list[dict[str, Any]]:
-    """The effects of an interrupted redaction. A later one cannot find them again, because the keys are gone."""
-    return list(row.config.get(REDACTED, {}).get("effects", ()))
-
-
-def is_finished(row: TopicRow) -> bool:
-    return bool(row.config.get(REDACTED, {}).get("finished", True))
+    key_end_offsets = [*row.state.redacted.keys_end.items(), *keys_end.items()]
+    record = RedactionRecord(
+        at=now,
+        finished=finished,
+        times=with_erased_times(row, erased_times, now if finished else None),
+        keys_end=dict(sorted(key_end_offsets)),  # the highest of each partition
+        effects=() if finished else effects,  # a repeat cannot find them again, because the keys are gone
+    )
+    return row.with_state(row.state._replace(redacted=record))
 
 
 class RedactionWatch:
@@ -57,7 +50,7 @@ class RedactionWatch:
 
     def __init__(self, topic: Topic) -> None:
         self._topic = topic
-        self.last_state = str(topic.row.config.get(REDACTED))
+        self.last_state = str(topic.row.state.redacted)
         self._due_at = time.monotonic() + RECHECK_S
         self._topic_id = topic.id
 
@@ -78,6 +71,6 @@ class RedactionWatch:
                     self._topic.refresh()  # a correction may have updated buffered rows
                     row = self._topic.row
                 if row is not None:
-                    self.last_state = str(row.config.get(REDACTED)) + row.id * (row.id != self._topic_id)
+                    self.last_state = str(row.state.redacted) + row.id * (row.id != self._topic_id)
         self._due_at = started_at + RECHECK_S
         return self.last_state != previous_state

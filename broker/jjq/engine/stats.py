@@ -138,7 +138,7 @@ def _tier_stats(tiers: Tiers, *, archives: bool, active_bytes: int = 0) -> dict[
 
 def _topic_stats(topic: Topic, figures: TopicFigures, *, archives: bool) -> dict[str, Any]:
     config = topic.config
-    (records_before, bytes_before) = topic.row.swap.pushed_before or (0, 0)
+    (records_before, bytes_before) = topic.row.succession.pushed_before or (0, 0)
     expired_records = figures.start_offset_sum - sum(original_start_offsets(topic.row))
     return {
         "name": topic.name,

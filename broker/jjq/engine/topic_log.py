@@ -17,7 +17,6 @@ from jjq.api.topic import Topic
 from jjq.catalog.changed_blocks import read_blocks, read_ranges
 from jjq.catalog.commit_times import seeks_by_commit
 from jjq.catalog.versions import find_details
-from jjq.config import has_snapshots
 from jjq.engine import past, topics
 from jjq.engine.change_feed.steps import FeedRead
 from jjq.engine.feed_commits import FeedCommits
@@ -98,7 +97,7 @@ class EngineTopicLog(TopicLog):
         self.shared_calls = context.shared_calls
         self._metadata = context.metadata(row.id)
         self._record_limit = (
-            ephemeral.RecordLimit(context, topics.state_of(context, row)) if row.config.get("ephemeral") else None
+            ephemeral.RecordLimit(context, topics.state_of(context, row)) if row.settings.ephemeral else None
         )
 
     def row(self) -> TopicRow:
@@ -189,7 +188,7 @@ class EngineTopicLog(TopicLog):
                 partitions_by_time.setdefault(requested_position.us, []).append(partition)
         if end and partitions_by_time and not closed:
             past.check_end(self._context, topic, min(partitions_by_time))
-        by_commit = seeks_by_commit(topic.row.config)
+        by_commit = seeks_by_commit(topic.row.settings)
         if by_commit and end and not closed:
             for ts, group in partitions_by_time.items():
                 reader.await_time(group, ts)
@@ -345,7 +344,7 @@ class EngineTopicLog(TopicLog):
             **hidden_topics.describe(self._context, topic.name),
             **(
                 {"snapshot_bytes": sum(snapshot.length for snapshot in self.snapshots())}
-                if has_snapshots(topic.row.config)
+                if topic.row.has_snapshots
                 else {}
             ),
         }

@@ -21,8 +21,6 @@ from jjq.columns.declared_key import check_exact_key, declare_key, declare_seque
 from jjq.columns.evolution import add_columns, change_columns, has_fields
 from jjq.config import (
     DEFAULT_COMPRESSION,
-    EMPTIED,
-    FROM_PUBLISH,
     GRACE_US,
     RETENTION_FIELDS,
     TopicConfig,
@@ -41,6 +39,8 @@ from jjq.errors import (
     TopicExists,
     TopicNotFound,
 )
+from jjq.history.stored_config import StoredConfig
+from jjq.history.topic_state import Emptying, Operation, StoredState, after_change
 from jjq.model import EPHEMERAL, TopicRow, check_name_is_current, is_hidden, visible_name
 from jjq.reports import COPY_LOSES
 from jjq.storage.context import Context
@@ -71,7 +71,7 @@ def state_of(context: Context, row: TopicRow) -> TopicState:
 
 
 def key_fields(topic: TopicRow) -> list[pa.Field]:
-    return [field for field in topic.schema or () if field.name in (topic.config.get("key") or ())]
+    return [field for field in topic.schema or () if field.name in (topic.settings.key or ())]
 
 
 def _ephemeral_defaults(config: TopicConfig, boot_id: str) -> TopicConfig:
@@ -85,7 +85,7 @@ def _ephemeral_defaults(config: TopicConfig, boot_id: str) -> TopicConfig:
 
 def check_not_from_publish(row: TopicRow, subject: str, alternative: str = "") -> None:
     """Refuses a durable use of a topic that nobody asked to be ephemeral. `alternative` is further Python advice."""
-    if not row.config.get(FROM_PUBLISH):
+    if not row.state.from_publish:
         return
     recreate = f"delete it with `jjq topic delete {row.name}`, and create it before anything publishes to it"
     raise InvalidArgument(
@@ -108,13 +108,13 @@ def create(
     settings: Mapping[str, Any],
     *,
     defaults: TopicConfig | None = None,
-    stored_state: Mapping[str, Any] | None = None,
+    stored_state: StoredState | None = None,
     schema_version: int = 1,
     new_id: Callable[[], str] | None = None,
     earlier_configs: Iterable[TopicConfig] = (),
     earlier_key_fields: Iterable[pa.Field] = (),
 ) -> TopicRow:
-    """See `Store.create_topic`. `stored_state` has further entries to keep beside the settings.
+    """See `Store.create_topic`. `stored_state` is the state with which the topic begins.
 
     `new_id` is called again if it gives an ID that is taken. A draft gives the `earlier_configs` of its name, so that
     it may repeat a keyed topic's retention, and likewise its `earlier_key_fields`.
@@ -133,9 +133,9 @@ def create(
         check_keyed_retention(visible_name(name), config, itertools.chain([defaults], earlier_configs))
         if config.key and schema is not None:
             check_exact_key(schema, config.key, earlier_key_fields)
-        entries = {**config.to_dict(), **(stored_state or {})}
+        stored = StoredConfig.of(config, stored_state or StoredState())
         topic_id = new_id() if new_id else uuid.uuid4().hex
-        row = TopicRow(topic_id, name, partitions or 1, entries, schema_version, context.now_us(), schema)
+        row = TopicRow(topic_id, name, partitions or 1, stored, schema_version, context.now_us(), schema)
         if not (is_hidden(name) or config.ephemeral):
             row = renames.with_earlier_use(row, renames.earlier_use(context.catalog.driver, name))
         if context.storage.topics.create(row):
@@ -155,7 +155,7 @@ def create(
     if not config.ephemeral:
         check_not_from_publish(existing_row, "its records", ", or pass ephemeral=True to accept that")
     if requested_schema is not None:
-        user_columns = without_deleted if existing_row.config.get("key") else pa.schema
+        user_columns = without_deleted if existing_row.settings.key else pa.schema
         requested_fields = list(user_columns(requested_schema))
         versions = context.catalog.schemas(existing_row.id).values()
         if any(version is not None and has_fields(version, requested_fields) for version in versions):
@@ -163,7 +163,7 @@ def create(
             requested_schema = None
     requested_settings = {setting: _setting_value(config, setting) for setting in normalise_settings(settings)}
     _check_same_definition(existing_row, partitions, requested_schema, requested_settings)
-    if existing_row.config.get(FROM_PUBLISH):  # now it is ephemeral on purpose
+    if existing_row.state.from_publish:  # now it is ephemeral on purpose
         alter(context, state_of(context, existing_row), None, None, {"ephemeral": True})
     return existing_row
 
@@ -188,7 +188,7 @@ def _check_same_definition(
             f"{subject}: {requested_value} was requested, but topic {topic.name!r} has {actual_value}", hint=hint
         )
 
-    config = TopicConfig.from_dict(topic.config)
+    config = topic.settings
     if partitions is not None and partitions != topic.partitions:
         can_grow = partitions > topic.partitions and not config.key
         flags = f" --partitions {partitions}" if can_grow else None
@@ -266,10 +266,10 @@ def alter(
             lock.close_active("altered")
         else:
             row = close_early(context, lock, row)
-        stored_config = row.config | config.to_dict()
+        row = row.with_settings(config)
         if "ephemeral" in settings:
-            stored_config.pop(FROM_PUBLISH, None)
-        lock.save(replace(topic.row, partitions=count, config=stored_config, schema_version=version, schema=schema))
+            row = row.with_state(row.state._replace(from_publish=False))
+        lock.save(replace(topic.row, partitions=count, stored=row.stored, schema_version=version, schema=schema))
 
     _change_under_lock(context, topic, change)
     with contextlib.suppress(TopicDeleted):
@@ -281,7 +281,7 @@ def _check_partitions_unused(topic: TopicRow, count: int) -> None:
 
     Running readers begin an added partition at offset 0, so only another replacement can continue such a partition.
     """
-    former_ends = topic.swap.former_ends[:count]
+    former_ends = topic.succession.former_ends[:count]
     used_partitions = [partition for partition, end in enumerate(former_ends) if end and partition >= topic.partitions]
     if used_partitions:
         raise InvalidArgument(
@@ -325,10 +325,10 @@ def empty(context: Context, topic: TopicState) -> None:
         end_offsets = {offsets.partition: offsets.end for offsets in ranges}
         now = context.now_us()
         # This entry lets a latest-by-key read tell emptying from expiry, so it is committed with the removal.
-        emptying = {"at": now, "offsets": [end_offsets[partition] for partition in sorted(end_offsets)]}
-        emptying["removed_before"] = sum(row.start_offset for row in rows)  # for the row count of its version
+        offsets = [end_offsets[partition] for partition in sorted(end_offsets)]
+        emptying = Emptying(now, offsets, removed_before=sum(row.start_offset for row in rows))
         lock.save(
-            replace(topic.row, config=topic.row.config | {EMPTIED: emptying}),
+            topic.row.with_state(after_change(topic.row.state, Operation.EMPTY)._replace(emptied=emptying)),
             also=lambda tx: context.catalog.history.empty_in(tx, topic.id, end_offsets, garbage, now + GRACE_US, now),
         )
 

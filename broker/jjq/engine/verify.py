@@ -12,7 +12,6 @@ from jjq.base.checks import check_number
 from jjq.base.error_causes import raise_unless_damage
 from jjq.catalog.consistency import partition_problems
 from jjq.catalog.rows import MAX_OFFSET, PartitionRow
-from jjq.config import has_bases
 from jjq.engine.write import objects
 from jjq.errors import DamagedSegment, ObjectStoreUnavailable, StoreError, StoreFormat, TopicDeleted
 from jjq.model import LogPosition, Segment, TableSnapshot, TopicRow
@@ -166,7 +165,7 @@ class Verifier:
         self._check_objects(partitions)
         for files in partitions:
             self._check_partition(files)
-        for base_snapshot in self._catalog.snapshots.base_snapshots(topic.id) if has_bases(topic.config) else ():
+        for base_snapshot in self._catalog.snapshots.base_snapshots(topic.id) if topic.has_bases else ():
             self._check_base(partitions[base_snapshot.partition], base_snapshot)
 
     def _check_base(self, files: PartitionSegments, snapshot: TableSnapshot) -> None:

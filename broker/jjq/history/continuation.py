@@ -22,9 +22,9 @@ A `Continuation` is stored with its topic, so every new field needs a default th
 
 import contextlib
 import uuid
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from itertools import zip_longest
-from typing import Any, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
 CORRECT = "correct"  # the mode of a draft that continues its topic
 RETENTION_WAITS_US = 3600 * 10**6  # for such a draft; an older one may have been abandoned
@@ -52,7 +52,7 @@ class TranslatedPosition(NamedTuple):
 
 
 class Continuation(NamedTuple):
-    """How a topic's offsets relate to those of the topics that it continues. It is stored in the topic's `SwapRecord`.
+    """How a topic's offsets relate to those of the topics that it continues. It is part of the topic's `Succession`.
 
     The fields from `starts` to `piped_floors`, and the last five, have an entry for each partition.
     """
@@ -82,10 +82,6 @@ class Continuation(NamedTuple):
     total_shifts: Sequence[int] = ()  # the sum of `shifts` in the series
     series_floors: Sequence[int] = ()  # this topic's offset after the last record that the series has removed
     inserted: Sequence[int] = ()  # how many rows the series has sorted among older ones, at most
-
-    @classmethod
-    def load(cls, stored_fields: Mapping[str, Any]) -> Continuation:
-        return cls(**{name: value for name, value in stored_fields.items() if name in cls._fields})
 
     @classmethod
     def starting_at(cls, start_offsets: Sequence[int]) -> Continuation:

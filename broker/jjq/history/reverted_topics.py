@@ -4,12 +4,8 @@ The copy has the same records in the same order, so each partition's offsets dif
 earlier has the rows of a base as records without their gaps, but no state from before a base's end can be read anyway.
 """
 
-from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
-
-# An entry beside the stored settings of a copy whose original had lost its oldest records. It has the offsets at which
-# the copy would begin if it had them.
-ORIGINAL_STARTS = "original_starts"
+from collections.abc import Sequence
+from typing import NamedTuple
 
 
 class RevertedTopic(NamedTuple):
@@ -25,10 +21,6 @@ class RevertedTopic(NamedTuple):
     lineage_starts: Sequence[
         Sequence[int]
     ] = ()  # the partition, number and first offset of each lineage after the first
-
-    @classmethod
-    def load(cls, stored_fields: Mapping[str, Any]) -> RevertedTopic:
-        return cls(**{name: stored_fields[name] for name in cls._fields if name in stored_fields})
 
     def has_position(self, partition: int, end: int, lineage: int) -> bool:
         """Whether the topic still had the records that were before `end` in that lineage."""

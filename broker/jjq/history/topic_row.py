@@ -2,59 +2,108 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Any
 
 import pyarrow as pa
 
 from jjq.base.names import visible_name
+from jjq.config import TopicConfig
+from jjq.history.continuation import Continuation
 from jjq.history.reverted_topics import RevertedTopic
-from jjq.history.swap_record import SwapRecord
-
-SWAP = "swap"  # an entry beside the stored settings of a topic that is hidden or has changed its name
+from jjq.history.stored_config import StoredConfig
+from jjq.history.swap_record import DraftRecord, RevertRecord, Succession, Tenure
+from jjq.history.topic_state import StoredState
 
 
 @dataclass(frozen=True, slots=True)
 class TopicRow:
-    """A topic as the catalog stores it. `config` has its settings and the record of its last swap."""
+    """A topic as the catalog stores it. The user chooses its `settings`, and jjq maintains its `state`."""
 
     id: str
     name: str
     partitions: int
-    config: dict[str, Any]
+    stored: StoredConfig
     schema_version: int
     created_at: int
     schema: pa.Schema | None
 
     @property
-    def swap(self) -> SwapRecord:
-        return SwapRecord.load(self.config.get(SWAP, {}))
+    def settings(self) -> TopicConfig:
+        return self.stored.settings
+
+    @property
+    def state(self) -> StoredState:
+        return self.stored.state
+
+    @property
+    def tenure(self) -> Tenure:
+        return self.stored.state.tenure
+
+    @property
+    def succession(self) -> Succession:
+        return self.stored.state.succession
+
+    @property
+    def continuation(self) -> Continuation | None:
+        return self.stored.state.succession.continuation
+
+    @property
+    def revert(self) -> RevertRecord:
+        return self.stored.state.revert
+
+    @property
+    def draft(self) -> DraftRecord:
+        return self.stored.state.draft
+
+    def with_settings(self, settings: TopicConfig) -> TopicRow:
+        return replace(self, stored=self.stored.with_settings(settings))
+
+    def with_state(self, state: StoredState) -> TopicRow:
+        return replace(self, stored=self.stored.with_state(state))
+
+    def with_tenure(self, tenure: Tenure) -> TopicRow:
+        return self.with_state(self.state._replace(tenure=tenure))
+
+    def with_succession(self, succession: Succession) -> TopicRow:
+        return self.with_state(self.state._replace(succession=succession))
+
+    def with_draft(self, draft: DraftRecord) -> TopicRow:
+        return self.with_state(self.state._replace(draft=draft))
+
+    @property
+    def has_bases(self) -> bool:
+        """Whether rows may be in a base instead of the log."""
+        return self.stored.state.had_history
+
+    @property
+    def has_snapshots(self) -> bool:
+        return bool(self.settings.key) or self.has_bases
 
     @property
     def named_at(self) -> int:
         """When the topic got its current name."""
-        return self.swap.at or self.created_at
+        return self.tenure.at or self.created_at
 
     @property
     def table_id(self) -> str:
         """The ID of the first topic in a series of replacements. It identifies a table across corrections."""
-        return self.swap.origin or self.id
+        return self.tenure.origin or self.id
 
     @property
     def earlier_ids(self) -> Sequence[str]:
         """The IDs of the latest corrected topics that this one continues. To test an ID, use `continues`."""
-        continuation = self.swap.continuation
+        continuation = self.continuation
         return continuation.earlier if continuation else ()
 
     @property
     def numbered_by(self) -> str:
         """The ID of the first topic in a series of corrections that have kept the offsets."""
-        continuation = self.swap.continuation
+        continuation = self.continuation
         return continuation.numbered_by if continuation else self.id
 
     def continues(self, old: TopicRow | str) -> bool:
         """Whether only corrections lie between an earlier topic, or the one with that ID, and this one."""
         old_id = old if isinstance(old, str) else old.id
-        continuation = self.swap.continuation
+        continuation = self.continuation
         if continuation is None or old_id == self.id:
             return False
         if continuation.distance(old_id) is not None:
@@ -71,16 +120,17 @@ class TopicRow:
     @property
     def before_key(self) -> TopicRow | None:
         """The identity of the topic whose rows this one has taken over with a key. Its other fields are not its own."""
-        if not self.swap.before_key:
+        unkeyed_topic = self.succession.before_key
+        if unkeyed_topic is None:
             return None
-        topic_id, continues = self.swap.before_key
-        return replace(self, id=topic_id, config={SWAP: {"continues": continues}})
+        state = StoredState(succession=Succession(unkeyed_topic.continuation))
+        return replace(self, id=unkeyed_topic.id).with_state(state)
 
     def keeps_offsets_of(self, topic_id: str) -> bool:
         """Whether this is the topic with that ID, or continues it with its offsets."""
         if topic_id == self.id:
             return True
-        continuation = self.swap.continuation
+        continuation = self.continuation
         return bool(continuation and continuation.keeps_offsets_of(topic_id))
 
     def find_copy(self, topic_id: str) -> tuple[str, RevertedTopic] | None:
@@ -88,11 +138,11 @@ class TopicRow:
 
         Returns the copy's ID and the original, whose shifts give offsets in the copy, from before any correction.
         """
-        copy_id, originals = self.swap.corrected_copy or (self.id, self.swap.copy_of)
-        original = SwapRecord(copy_of=originals).reverted_topic(topic_id)
+        copy_id, originals = self.revert.corrected_copy or (self.id, self.revert.copy_of)
+        original = RevertRecord(originals).reverted_topic(topic_id)
         return (copy_id, original) if original is not None and self.keeps_offsets_of(copy_id) else None
 
     @property
     def last_visible_as(self) -> str | None:
         """The name that a replaced topic had when it was replaced. None if version 0.5.0 renamed it, or repair lost that."""
-        return visible_name(self.name) if self.swap.swapped_at == self.named_at else self.swap.last_visible_as
+        return visible_name(self.name) if self.tenure.swapped_at == self.named_at else self.tenure.last_visible_as

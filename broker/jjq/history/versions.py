@@ -12,10 +12,6 @@ LOAD = "load"  # an overwrite of a topic without a key that only appended
 ADD_KEY = "add key"  # the command of a replacement that only gives a table its key
 UNKNOWN = "unknown"  # a replacement that recorded no version, and any writes after it
 ANY_VERSION = 1 << 62  # as the upper limit of a listing, it keeps the listing from recording a version
-# Entries beside a topic's stored settings; see `catalog/renames.py`.
-FORMER_NAMES = "former_names"
-TOOK_NAME_AT = "took_name_at"
-EARLIER_USE = "earlier_use"
 _WRITER_OPERATIONS = ("append", "delete", "update", "merge", "overwrite", "restore", "revert")
 _COMMAND = re.compile(r"[a-z][a-z ]{0,39}")
 _STATEMENT_ID = re.compile(r"[0-9a-f]{32}")
@@ -23,18 +19,6 @@ _UNSTORABLE_CHARACTER = re.compile(r"[\x00\ud800-\udfff]")
 _MAX_USER_METADATA = 100_000  # characters
 
 type ReplacedBy = Literal["id", "time", "original"]  # see `TopicLog.find_replaced`
-
-
-class EarlierNameUse(NamedTuple):
-    """The version number and epoch that a name's earlier topics have reached. A new topic with that name keeps this."""
-
-    name: str = ""
-    next_version: int = 0
-    epoch_s: int = 0  # see `last_epoch_s`
-
-    @classmethod
-    def load(cls, config: Mapping[str, Any]) -> EarlierNameUse:
-        return cls(*config.get(EARLIER_USE, ()))
 
 
 class WriteDetails(NamedTuple):

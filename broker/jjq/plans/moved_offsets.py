@@ -16,7 +16,7 @@ def check_offsets_unmoved(topic: TopicRow, where: Filter) -> None:
 
     A correction has moved the records below each partition's `floor`, so a stored offset may now name another record.
     """
-    if (continuation := topic.swap.continuation) is None or not any(continuation.piped_floors):
+    if (continuation := topic.continuation) is None or not any(continuation.piped_floors):
         return
     for branch in _or_branches(where.predicate):
         for partition, floor in enumerate(continuation.piped_floors):
@@ -31,7 +31,7 @@ def check_offsets_unmoved(topic: TopicRow, where: Filter) -> None:
 
 def check_selected_unmoved(topic: TopicRow, columns: Collection[str], partition: int, offset: int) -> None:
     """Raise InvalidArgument if another engine has selected a moved record by testing only position `columns`."""
-    continuation = topic.swap.continuation
+    continuation = topic.continuation
     floors = continuation.piped_floors if continuation else ()
     is_by_position = "_offset" in columns and set(columns) <= _POSITION_COLUMNS
     if is_by_position and partition < len(floors) and offset < floors[partition]:

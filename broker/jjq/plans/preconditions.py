@@ -7,7 +7,6 @@ from dataclasses import replace
 from jjq.access.read_point import ReadPoint
 from jjq.access.topic_state import TopicState
 from jjq.api.topic import Topic
-from jjq.config import has_bases
 from jjq.errors import CommitConflict, Hint, InvalidArgument
 from jjq.model import TopicRow, visible_name
 from jjq.scans.past import Gap, locate
@@ -73,14 +72,14 @@ def check_same_table(topic: Topic, point: ReadPoint) -> None:
 
 def was_trimmed(topic: Topic, point: ReadPoint) -> bool:
     """Whether a topic without a key has lost records since a point. Those that moved to a base are not lost."""
-    if topic.key or point.removed is None or has_bases(topic.row.config):
+    if topic.key or point.removed is None or topic.row.has_bases:
         return False
     return locate(topic, point, (Gap.REPLACED, Gap.TRIMMED)).gap is Gap.TRIMMED
 
 
 def may_expire(topic: TopicRow) -> bool:
     """Whether maintenance can move a topic's start offsets."""
-    return any(topic.config.get(name) is not None for name in _LIMITS) or has_bases(topic.config)
+    return any(getattr(topic.settings, name) is not None for name in _LIMITS) or topic.has_bases
 
 
 def warn_of_unknown_trim(topic: Topic, point: ReadPoint) -> None:

@@ -144,7 +144,7 @@ class Restore:
     def _record_backdated(self, draft: str) -> None:
         """Tells the draft which of the copied rows are backdated."""
         backdated_ranges = []
-        for partition, start, end in self.source.row.swap.backdated:
+        for partition, start, end in self.source.row.succession.backdated:
             copied_end = self.end_offsets[partition]
             if start < copied_end:
                 backdated_ranges.append(BackdatedRange(partition, start - copied_end, min(end - copied_end, 0)))
@@ -165,8 +165,8 @@ class Restore:
         )
         if has_other_structure:
             return source.config
-        swapped_at = source.row.swap.swapped_at
-        changed_settings = {name for name in source.config.to_dict() if topic.row.swap.has_changed(name, swapped_at)}
+        swapped_at = source.row.tenure.swapped_at
+        changed_settings = {name for name in source.config.to_dict() if topic.row.tenure.has_changed(name, swapped_at)}
         if not changed_settings.isdisjoint(RETENTION_LIMITS):  # restore all limits, as some exclude each other
             changed_settings.update(RETENTION_LIMITS)
         return replace(topic.config, **{name: getattr(source.config, name) for name in changed_settings})
@@ -293,7 +293,7 @@ def _check_time(current_topic: Topic, past_state: PastTable[Topic], time_us: int
     is_before_creation = (
         not has_had_records(topic.row, past_state.end_offsets.values())
         and time_us < topic.created_at
-        and not topic.row.swap.was_current(time_us)
+        and not topic.row.tenure.was_current(time_us)
     )
     if is_before_creation:
         message = (
@@ -309,7 +309,9 @@ def _check_write_at(past_state: PastTable[Topic], time_us: int) -> None:
     may mean the last good record or the first bad record.
     """
     topic = past_state.topic
-    if topic.row.swap.swapped_at != time_us and not any(start == time_us for start, _ in topic.row.swap.current_during):
+    if topic.row.tenure.swapped_at != time_us and not any(
+        start == time_us for start, _ in topic.row.tenure.current_during
+    ):
         earlier_end_offsets = dict(enumerate(topic.past_state(time_us).ends))
         if all(end <= earlier_end_offsets[partition] for partition, end in past_state.end_offsets.items()):
             return

@@ -27,7 +27,7 @@ class ChangeTally:
 
     def send(self, records: RecordScan, row_counts: Counter[int]) -> None:
         """Tell the store what a correction changes in each partition. `row_counts` counts the copied rows."""
-        if self._draft.row.swap.mode != CORRECT:
+        if self._draft.row.draft.mode != CORRECT:
             return
         summaries = []
         base_snapshots = records.topic._base_snapshots()

@@ -6,7 +6,6 @@ from typing import NamedTuple
 from jjq.base.checks import format_bytes
 from jjq.catalog.base import Catalog
 from jjq.catalog.rows import MAX_OFFSET, topic_row
-from jjq.config import TopicConfig
 from jjq.errors import ObjectStoreUnavailable
 from jjq.model import TopicRow
 from jjq.postgres.driver import PostgresDriver
@@ -24,7 +23,7 @@ class TopicDefinition(NamedTuple):
 
     @property
     def is_ephemeral(self) -> bool:
-        return bool(self.row.config.get("ephemeral"))
+        return bool(self.row.settings.ephemeral)
 
 
 class DefinitionCache:
@@ -46,7 +45,7 @@ class DefinitionCache:
         row = topic_row(columns)
         (lineage, tag) = columns[-2:]
         self._tails.record_lineage(lineage)
-        config = TopicConfig.from_dict(row.config)
+        config = row.settings
         fields = {
             "id": topic_id,
             "tag": tag,

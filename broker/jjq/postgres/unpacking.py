@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from jjq.catalog.base import Catalog
-from jjq.config import GRACE_US, TopicConfig
+from jjq.config import GRACE_US
 from jjq.errors import JjqError
 from jjq.format.codec import crc32c
 from jjq.model import Segment, TopicRow
@@ -34,7 +34,7 @@ def _wait_us(topic: TopicRow, grace_us: int | None) -> int:
     The wait never exceeds the topic's history or retention, before which no record expires, so it delays no deletion.
     """
     try:
-        config = TopicConfig.from_dict(topic.config)
+        config = topic.settings
     except JjqError:  # maintenance has reported it
         return WAIT_US
     limits = WAIT_US, grace_us, config.retention_us, config.history_us

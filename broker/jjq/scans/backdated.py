@@ -51,7 +51,7 @@ def offset_ranges_by_time(
     older than `end` are added, and those older than `start` are removed. Records at or after a partition's offset in
     `limits` are ignored. With `skip`, data loss is logged instead of raised.
     """
-    if not topic.row.swap.backdated:
+    if not topic.row.succession.backdated:
         return {}
     log = LogAccess(topic, skip)
     later_ranges = {
@@ -113,7 +113,7 @@ def times_of(topic: TableSource, position: Any) -> dict[int, int]:
 
 def count_older_rows(topic: TableSource, position: Any, offsets: Mapping[int, int]) -> int:
     """Counts the backdated rows that are older than a time, but follow the `offsets` to which it was resolved."""
-    if not topic.row.swap.backdated:
+    if not topic.row.succession.backdated:
         return 0
     later_ranges = {partition: OffsetInterval(offset, MAX_INT) for partition, offset in offsets.items()}
     older_ranges = _find_older_rows(LogAccess(topic, skip=True), position, later_ranges)
@@ -141,7 +141,7 @@ def _find_older_rows(
     """
     times = times_of(log.topic, position)
     candidates: dict[int, list[OffsetInterval]] = {}
-    for partition, start, end in log.topic.row.swap.backdated:
+    for partition, start, end in log.topic.row.succession.backdated:
         if partition in times and partition in search_ranges:
             low, high = search_ranges[partition]
             overlap_start = max(start, low)

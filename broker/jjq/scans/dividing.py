@@ -114,7 +114,7 @@ def divide(topic: TableSource, parts: Sequence[Part], where: Filter | None, spli
         if where is not None:
             slices = where.prune(slices, batches)
         slices += tail
-        if topic.row.swap.backdated:  # the offset ranges may have gaps
+        if topic.row.succession.backdated:  # the offset ranges may have gaps
             slices = intersect(slices, part.rows.spans)
         divided_parts.append(Divided(part, slices, topic.config.sequence_by is not None, batches.counts, log_start))
     return divided_parts

@@ -21,7 +21,7 @@ def report_keyless(
     keyless records up to the last redacted key cause only a warning, even without `skip`.
     """
     partition = slices[0].partition
-    erased_end = topic.row.config.get("redacted", {}).get("keys_end", {}).get(str(partition), 0)
+    erased_end = topic.row.state.redacted.keys_end.get(partition, 0)
     columns = pa.schema([field for field in topic.select(None) if field.name not in SOURCE_COLUMNS.names])
     skipped_offsets = []
     for rows in latest.records_at(offsets, slices, read, columns, ["_offset"]):

@@ -21,7 +21,7 @@ from jjq.columns import compute as pc
 from jjq.columns.buffers import numbers_of
 from jjq.columns.schema import TIMESTAMP
 from jjq.errors import DamagedSegment, DataLoss, Hint, InvalidArgument
-from jjq.history.versions import ANY_VERSION, TOOK_NAME_AT, FeedPage, FeedVersion
+from jjq.history.versions import ANY_VERSION, FeedPage, FeedVersion
 from jjq.model import LogPosition, PartitionOffsets
 from jjq.scans import history, latest
 from jjq.scans.feed_removals import PreviousRead, warn_of_removals
@@ -246,7 +246,7 @@ def starting_offsets(log: LogAccess, number: int, *, warns_of_removals: bool = T
 
 def _may_be_another_tables(topic: TableSource, version: FeedVersion | None) -> bool:
     """Whether a reader may have saved a version's number from the table that had this topic's name before it."""
-    return version is not None and version.time < topic.row.config.get(TOOK_NAME_AT, 0)
+    return version is not None and version.time < topic.row.state.took_name_at
 
 
 def is_end_known(

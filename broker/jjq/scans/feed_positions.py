@@ -15,7 +15,6 @@ from jjq.history.stretches import (
     TopicPositions,
     end_positions_of,
 )
-from jjq.history.versions import TOOK_NAME_AT, EarlierNameUse
 from jjq.scans import history
 from jjq.scans.feed_commits import changes_gone_error, is_end_known, offsets_at_time
 from jjq.scans.feed_route import FeedRoutes, records_are_rows
@@ -131,7 +130,7 @@ def _position_after_version(routes: FeedRoutes, number: int, *, end: bool) -> To
         if last_emptied(source.row):
             raise history.feed_gap_error(topic, "was emptied")
         return period.positions_at({})
-    if period.entry is None and source.row.swap.copy_of and version.number != number:
+    if period.entry is None and source.row.revert.copy_of and version.number != number:
         raise routes.unknown_route_error()  # a revert's copy lacks the versions of the change that it undid
     if not is_end_known(source, number, version, later_versions):
         raise changes_gone_error(topic, subject, "no longer has the changes of that version")
@@ -154,7 +153,7 @@ def _position_at_time(routes: FeedRoutes, time_us: int, *, end: bool) -> TopicPo
     history.check_rollbacks(topic, [At(time_us)])
     source = _open_period(routes, period)
     is_in_period = period.entry is not None or period.topic_id == topic.row.table_id
-    if not is_in_period and not (source is not None and source.row.swap.was_current(time_us - 1)):
+    if not is_in_period and not (source is not None and source.row.tenure.was_current(time_us - 1)):
         raise routes.unknown_route_error()
     if not end:
         _check_name_since_time(routes, time_us)
@@ -175,7 +174,7 @@ def _named_at(routes: FeedRoutes) -> int:
 def _check_name_since_version(routes: FeedRoutes, number: int, previous_time: int) -> None:
     """Refuses, or warns of, a starting version that may have been saved from another table with this name."""
     topic = routes.topic
-    if previous_time < topic.row.config.get(TOOK_NAME_AT, 0):
+    if previous_time < topic.row.state.took_name_at:
         raise changes_gone_error(topic, f"version {number}", "was renamed into the place of another since then")
     named_at = _named_at(routes)
     if previous_time < named_at:
@@ -188,8 +187,8 @@ def _check_name_since_time(routes: FeedRoutes, time_us: int) -> None:
     """Refuses a starting time at which another table is known to have had this name, and warns if one may have."""
     topic = routes.topic
     named_at = _named_at(routes)
-    is_name_reused = EarlierNameUse.load(topic.row.config).name == topic.name
-    if time_us < topic.row.config.get(TOOK_NAME_AT, 0) or (time_us < named_at and is_name_reused):
+    is_name_reused = topic.row.state.earlier_use.name == topic.name
+    if time_us < topic.row.state.took_name_at or (time_us < named_at and is_name_reused):
         raise history.feed_gap_error(topic, "has taken the name of another topic since that time")
     if time_us < named_at:
         history.warn_of_later_name(topic, named_at)

@@ -10,7 +10,6 @@ from typing import NamedTuple
 
 from jjq.access.read_point import ReadPoint, last_redacted
 from jjq.base.clock import format_iso
-from jjq.config import has_bases
 from jjq.errors import DamagedSegment
 from jjq.model import PartitionOffsets
 from jjq.scans.history import emptied_at, initial_start_offsets
@@ -103,7 +102,7 @@ def _warn_of_trim(
     may_have_read_before: Callable[[int], bool],
 ) -> None:
     is_trimmed = any(bounds.start > emptied_at(topic.row, bounds.partition) for bounds in offsets)
-    if not is_trimmed or has_bases(topic.row.config):
+    if not is_trimmed or topic.row.has_bases:
         return
     if last_read.start_offset_sum is None:
         removed_at = topic.past_state(topic._source.now_us()).removed_at

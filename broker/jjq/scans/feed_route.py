@@ -16,7 +16,6 @@ from collections.abc import Callable, Collection, Sequence
 
 from jjq.access.read_point import last_emptied
 from jjq.columns.evolution import can_represent_fields
-from jjq.config import has_bases
 from jjq.errors import DataLoss, Forbidden, SchemaMismatch, TopicDeleted
 from jjq.history.stretches import Stretch, SwapVersions, TopicPositions, find_stretches, find_swaps
 from jjq.history.versions import ANY_VERSION, Version
@@ -32,7 +31,7 @@ _HISTORY_ADVICE = "the setting `history` says how long replaced topics stay"
 
 def records_are_rows(topic: TableSource) -> bool:
     """Whether each record is one row of the table. A feed crosses only the swaps of such topics."""
-    return not topic.config.has_rows_by_key and not has_bases(topic.row.config)
+    return not topic.config.has_rows_by_key and not topic.row.has_bases
 
 
 class FeedRoutes:
@@ -118,7 +117,7 @@ class FeedRoutes:
             self.list_back_to(lambda version: version.version <= number)
         elif start.id != self.topic.id and (source := self.open_topic(start.id)) is not None:
             # A revert by a release up to 0.17.0 may have made the topic current more than once.
-            has_one_period = len(source.row.swap.current_during) <= 1
+            has_one_period = len(source.row.tenure.current_during) <= 1
             self.list_back_to(lambda version: has_one_period and version.topic_id == start.id)
         else:
             self.list_back_to(lambda version: version.topic_id == start.id)

@@ -10,10 +10,9 @@ from jjq.access.read_point import ReadPoint, last_emptied
 from jjq.access.topic_state import TopicState
 from jjq.base.checks import counted
 from jjq.base.clock import format_iso
-from jjq.config import EMPTIED
 from jjq.errors import DataLoss, Hint, InvalidArgument
-from jjq.history.reverted_topics import ORIGINAL_STARTS, RevertedTopic
-from jjq.history.versions import UNKNOWN, EarlierNameUse
+from jjq.history.topic_state import Emptying
+from jjq.history.versions import UNKNOWN
 from jjq.model import PartitionOffsets, TableSnapshot, TopicRow
 from jjq.scans.source import TableSource
 from jjq.start import At, Edge, parse_for
@@ -26,18 +25,18 @@ _EVERY_CHANGE_ADVICE = (
 
 def emptied_at(row: TopicRow, partition: int) -> int:
     """The offset at which a partition's table started anew, or 0."""
-    offsets = (row.config.get(EMPTIED) or {}).get("offsets", original_start_offsets(row))
+    offsets = emptying.offsets if (emptying := row.state.emptied) else original_start_offsets(row)
     return int(offsets[partition]) if partition < len(offsets) else 0
 
 
 def initial_start_offsets(row: TopicRow) -> Sequence[int]:
     """Returns the offsets at which a corrected or replaced topic began. They can be above 0 without any loss."""
-    return continuation.starts if (continuation := row.swap.continuation) else ()
+    return continuation.starts if (continuation := row.continuation) else ()
 
 
 def original_start_offsets(row: TopicRow) -> Sequence[int]:
     """Like `initial_start_offsets`, but a revert's copy counts the records that its original had lost as its own."""
-    return row.config.get(ORIGINAL_STARTS) or initial_start_offsets(row)
+    return row.state.original_starts or initial_start_offsets(row)
 
 
 def has_had_records(row: TopicRow, end_offsets: Iterable[int]) -> bool:
@@ -47,43 +46,43 @@ def has_had_records(row: TopicRow, end_offsets: Iterable[int]) -> bool:
 
 def numbered_from(row: TopicRow) -> Sequence[int]:
     """Returns the offsets at which a topic began before any correction. The result may be empty if all are 0."""
-    continuation = row.swap.continuation
+    continuation = row.continuation
     return continuation.numbered_from if continuation and is_correction(row) else original_start_offsets(row)
 
 
 def is_correction(row: TopicRow) -> bool:
     """Whether a correction created the topic, so that it has the other records of the topic that it replaced."""
-    continuation = row.swap.continuation
+    continuation = row.continuation
     return continuation is not None and bool(continuation.first_removed)
 
 
 def visible_from(row: TopicRow) -> int:
     """Returns the time before which no record of a topic was visible, even if it was written to a draft earlier."""
-    swap = row.swap
-    return swap.history_from or (swap.current_during[0][0] if swap.current_during else swap.swapped_at)
+    tenure = row.tenure
+    return tenure.history_from or (tenure.current_during[0][0] if tenure.current_during else tenure.swapped_at)
 
 
 def _was_replaced(row: TopicRow) -> bool:
     """A pinned handle keeps its table's name, so only the topic's last period shows that it has been replaced."""
-    swap = row.swap
-    return bool(swap.current_during) and swap.current_during[-1][1] == swap.swapped_at
+    tenure = row.tenure
+    return bool(tenure.current_during) and tenure.current_during[-1][1] == tenure.swapped_at
 
 
 def current_since(row: TopicRow) -> int:
     """Returns when a topic last got its visible name, even if it has been replaced since. It may be 0 for a creation."""
-    return row.swap.current_during[-1][0] if _was_replaced(row) else row.swap.at
+    return row.tenure.current_during[-1][0] if _was_replaced(row) else row.tenure.at
 
 
 def took_over_at(row: TopicRow) -> int:
     """Returns when a topic last took the place of another, or 0. It stays the same when the topic is replaced in turn."""
-    swap = row.swap
+    tenure = row.tenure
     if not _was_replaced(row):
-        return swap.last_replaced_at
-    periods = list(swap.current_during)
+        return tenure.last_replaced_at
+    periods = list(tenure.current_during)
     start, _ = periods.pop()
     while periods and periods[-1][1] == start:  # a rename divides a period
         start, _ = periods.pop()
-    return start if swap.history_from or periods else 0
+    return start if tenure.history_from or periods else 0
 
 
 def table_start_offsets(offsets: Iterable[PartitionOffsets], snapshots: Iterable[TableSnapshot]) -> dict[int, int]:
@@ -117,7 +116,7 @@ def check_bases(topic: TopicState, snapshots: Sequence[TableSnapshot], start: An
 
 def _check_copied_base(topic: TopicState, start: Any, end: Any) -> None:
     """Raises DataLoss if `start` or `end` is a time within a base snapshot that a revert by 0.17.0 copied as records."""
-    base_until = topic.row.swap.base_until
+    base_until = topic.row.revert.base_until
     if not base_until:
         return
     now = topic._source.now_us()
@@ -139,16 +138,16 @@ def _check_copied_base(topic: TopicState, start: Any, end: Any) -> None:
 
 def name_was_taken(topic: TopicState, end_us: int) -> bool:
     """Whether another topic had the name just before a time. Producer timestamps do not refer to the store's history."""
-    swap = topic.row.swap
-    is_earlier = topic.config.timestamps == "broker" and end_us <= swap.last_replaced_at
-    return is_earlier and not swap.may_have_been_current(end_us - 1)
+    tenure = topic.row.tenure
+    is_earlier = topic.config.timestamps == "broker" and end_us <= tenure.last_replaced_at
+    return is_earlier and not tenure.may_have_been_current(end_us - 1)
 
 
 def check_replaced(topic: TopicState, end_positions: Iterable[object]) -> None:
     """Raises DataLoss if one of the parsed end positions is a time at which another topic had this topic's name."""
     if any(isinstance(end, At) and name_was_taken(topic, end.us) for end in end_positions):
         raise DataLoss(
-            f"topic {topic.name!r} was replaced at {format_iso(topic.row.swap.last_replaced_at)}, and another topic had its name "
+            f"topic {topic.name!r} was replaced at {format_iso(topic.row.tenure.last_replaced_at)}, and another topic had its name "
             f"at the requested time; use a later time, or read a version that `jjq topic versions {topic.name}` lists",
             topic=topic.name,
             partition=0,
@@ -246,7 +245,7 @@ def warn_of_later_name(topic: TopicState, named_at: int) -> None:
 
 def warn_of_reused_version(topic: TopicState, number: int) -> None:
     """Warns if a feed's starting version may have been saved from an earlier topic with the same name."""
-    earlier_use = EarlierNameUse.load(topic.row.config)
+    earlier_use = topic.row.state.earlier_use
     if earlier_use.name == topic.name and 0 < number <= earlier_use.next_version:
         _log.warning(
             "topic %r was created after another with that name, which also had a version %d. If this feed continues "
@@ -288,14 +287,14 @@ def check_feed_start(topic: TableSource, start: Any, partitions: Iterable[int]) 
     ]
     if replaced_at and early_times and not is_first_load(topic, min(early_times)):
         raise feed_gap_error(topic, f"was corrected or replaced at {format_iso(replaced_at)}")
-    if EMPTIED not in topic.row.config:
+    if (emptying := topic.row.state.emptied) is None:
         return
     for partition in partitions:
         offset = emptied_at(topic.row, partition)
         start_position = start_positions.get(partition)
         if not offset or not isinstance(start_position, At):
             continue
-        emptying_time = topic.row.config[EMPTIED]["at"]
+        emptying_time = emptying.at
         if start_position.us < emptying_time:
             raise DataLoss(
                 f"topic {topic.name!r} was emptied at {format_iso(emptying_time)}, and its change feed lacks the removed rows; start "
@@ -325,10 +324,8 @@ def check_history(
     now = topic._source.now_us()
     start_positions = parse_for(start, topic.partitions, "start", now)
     end_positions = parse_for(end, topic.partitions, "end", now)
-    emptying = topic.row.config.get(EMPTIED) or {
-        "at": _reverted_topic_emptied_at(topic.row),
-        "offsets": original_start_offsets(topic.row),
-    }
+    row = topic.row
+    emptying = row.state.emptied or Emptying(_reverted_topic_emptied_at(row), original_start_offsets(row))
     for bounds in offsets:
         start_position = start_positions.get(bounds.partition, Edge.EARLIEST)
         if not bounds.start or not (
@@ -336,9 +333,9 @@ def check_history(
             or (isinstance(start_position, At) and start_offsets()[bounds.partition] <= bounds.start)
         ):
             continue
-        table_start = dict(enumerate(emptying["offsets"])).get(bounds.partition, 0)
+        table_start = dict(enumerate(emptying.offsets)).get(bounds.partition, 0)
         end_position = end_positions.get(bounds.partition)
-        ends_before_emptying = (isinstance(end_position, At) and end_position.us < emptying["at"]) or (
+        ends_before_emptying = (isinstance(end_position, At) and end_position.us < emptying.at) or (
             isinstance(end_position, int) and end_position < table_start
         )
         if ends_before_emptying:
@@ -349,8 +346,7 @@ def check_history(
 
 def _reverted_topic_emptied_at(row: TopicRow) -> int:
     """Returns when the topic that a revert has copied last lost its records by being emptied, or 0."""
-    reverted_topics = map(RevertedTopic.load, row.swap.copy_of)
-    return max((topic.emptied_at for topic in reverted_topics if topic.removed), default=0)
+    return max((topic.emptied_at for topic in row.revert.copy_of if topic.removed), default=0)
 
 
 def missing_keys_error(

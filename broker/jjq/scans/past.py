@@ -14,7 +14,7 @@ from jjq.access import rollbacks
 from jjq.access.read_point import ReadPoint, last_emptied
 from jjq.base.checks import check_version
 from jjq.base.clock import format_duration, format_iso
-from jjq.config import TopicConfig, has_bases, replaced_topics_us
+from jjq.config import TopicConfig, replaced_topics_us
 from jjq.errors import DataLoss, Hint, InvalidArgument, TopicDeleted
 from jjq.history.versions import ANY_VERSION, ReplacedBy, Version
 from jjq.model import LogPosition, PartitionOffsets, TopicRow
@@ -171,8 +171,8 @@ def _loss_before_creation(topic: TableSource, time_us: int) -> DataLoss | None:
 
     An empty result could be wrong, because an earlier topic with the same name may have had rows then.
     """
-    swap = topic.row.swap
-    created_at = min([topic.row.created_at, *(start for start, _ in swap.current_during)])
+    tenure = topic.row.tenure
+    created_at = min([topic.row.created_at, *(start for start, _ in tenure.current_during)])
     if time_us >= created_at:
         return None
     # Records can be older than their topic, if they were copied or an older release renamed it.
@@ -237,8 +237,7 @@ def find_gap(
     gap_partitions = dict[Gap, int]()
     # Records that moved to a base are not lost.
     start_offsets = (
-        history.emptied_at(row, bounds.partition) if has_bases(row.config) else bounds.start
-        for bounds in current_offsets
+        history.emptied_at(row, bounds.partition) if row.has_bases else bounds.start for bounds in current_offsets
     )
     if removed is not None and removed < sum(start_offsets):
         gap_partitions[Gap.TRIMMED] = 0
@@ -330,9 +329,9 @@ def _locate_time[TopicHandle: TableSource](
     if (source := _topic_at(topic, time_us)) is None:
         return PastTable(topic, gap=Gap.NOT_RETAINED)
     if Gap.NOT_CREATED in gaps and source is not topic:
-        swap = source.row.swap
+        tenure = source.row.tenure
         # Report a gap instead of an empty result, because an overwrite from that result would erase the table.
-        if swap.current_during and not swap.was_current(time_us):
+        if tenure.current_during and not tenure.was_current(time_us):
             return PastTable(topic, gap=Gap.NOT_CREATED)
     if Gap.ROLLED_BACK in gaps:
         rollback_loss = rollbacks.loss_at(source.row, topic.name, time_us, source._log.failovers())
@@ -349,7 +348,7 @@ def _locate_time[TopicHandle: TableSource](
 
 def _topic_at[TopicHandle: TableSource](topic: TopicHandle, time_us: int) -> TopicHandle | None:
     """Returns the topic that had the table's name at a time, or None if that is no longer retained."""
-    if time_us >= topic.row.swap.swapped_at or topic.row.swap.was_current(time_us):
+    if time_us >= topic.row.tenure.swapped_at or topic.row.tenure.was_current(time_us):
         return topic
     for topic_id in find_replaced(topic, "time", time_us):
         with contextlib.suppress(TopicDeleted):
@@ -373,13 +372,12 @@ def _locate_user_offsets[TopicHandle: TableSource](
     explicit_ends = {
         int(partition): offset for partition, offset in position.items() if offset >= 0 and str(partition).isdigit()
     }
-    if any(explicit_ends.values()) and topic.row.swap.last_replaced_at:
+    if any(explicit_ends.values()) and topic.row.tenure.last_replaced_at:
         _check_offsets_are_own(topic, explicit_ends)
     end_offsets = topic.resolve(position, end=True)
     offsets = topic.offsets()
     start_offsets = [
-        history.emptied_at(topic.row, bounds.partition) if has_bases(topic.row.config) else bounds.start
-        for bounds in offsets
+        history.emptied_at(topic.row, bounds.partition) if topic.row.has_bases else bounds.start for bounds in offsets
     ]
     earlier_records_are_gone = any(explicit_ends.values()) and all(
         offset <= start_offsets[partition] for partition, offset in explicit_ends.items()
@@ -399,7 +397,7 @@ def _check_offsets_are_own(topic: TableSource, end_offsets: Mapping[int, int]) -
         for version in topic._log.versions(None, ANY_VERSION)
         if end_offsets.items() <= {partition: end for partition, (end, _) in enumerate(version.places)}.items()
     ]
-    event = f"topic {topic.name!r} was corrected or replaced at {format_iso(topic.row.swap.last_replaced_at)}"
+    event = f"topic {topic.name!r} was corrected or replaced at {format_iso(topic.row.tenure.last_replaced_at)}"
     if matches and all(version.topic_id != topic.id for version in matches):
         raise InvalidArgument(
             f"{event}, and these are the end offsets of its earlier version {matches[0].version}; they now mean other "

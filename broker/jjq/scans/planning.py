@@ -17,7 +17,6 @@ from jjq.access.read_point import last_emptied
 from jjq.access.topic_state import TopicState, partition_of
 from jjq.base.checks import counted
 from jjq.columns import compute as pc
-from jjq.config import has_bases
 from jjq.errors import DamagedSegment, DataLoss
 from jjq.filters.predicates import Column, IsNull, OneOf
 from jjq.filters.pruning import Filter, intersect
@@ -60,7 +59,7 @@ def plan(scan: Scan, log: LogAccess, *, use_caches: bool = True) -> list[Part]:
             return [replace(part, log=intersect(part.log or (), part.rows.spans)) for part in record_parts]
         return record_parts
     latest.warn_of_ordinary_marker(topic)
-    snapshots_help = has_bases(topic.row.config) or (use_caches and not scan.deletes)
+    snapshots_help = topic.row.has_bases or (use_caches and not scan.deletes)
     in_store = snapshots_help and topic.uses_snapshots(skip=scan.skip)
     if in_store or scan.where is not None:
         parts = {
@@ -253,7 +252,7 @@ def _base_end(topic: TableSource, rows: TablePart, base_snapshots: Mapping[int, 
     Returns None if the range does not cover the whole base, or the topic cannot have one.
     """
     if (snapshot := base_snapshots.get(rows.partition)) is None:
-        return 0 if rows.start == 0 and has_bases(topic.row.config) else None
+        return 0 if rows.start == 0 and topic.row.has_bases else None
     return snapshot.end if rows.start == snapshot.start and snapshot.end <= rows.end else None
 
 

@@ -13,7 +13,7 @@ def point_in_copy(copy: TopicRow, point: ReadPoint, *, needs_all_records: bool) 
 
     Returns `point` unchanged if the copy does not have the point's state.
     """
-    reverted_topic = copy.swap.reverted_topic(point.topic_id)
+    reverted_topic = copy.revert.reverted_topic(point.topic_id)
     if reverted_topic is None or point.emptied_at != reverted_topic.emptied_at:
         return point
     removed = point.removed if needs_all_records else None
@@ -29,5 +29,5 @@ def point_in_copy(copy: TopicRow, point: ReadPoint, *, needs_all_records: bool) 
 
 def version_in_copy(copy: TopicRow, version: Version) -> list[tuple[int, int]] | None:
     """Returns the ends of a readable version in `copy`, or None unless that is a copy of the version's topic."""
-    reverted_topic = copy.swap.reverted_topic(version.topic_id)
+    reverted_topic = copy.revert.reverted_topic(version.topic_id)
     return None if reverted_topic is None else reverted_topic.positions_in_copy(version.places, None)

@@ -15,7 +15,6 @@ from jjq.access.offset_translation import check_end_offsets, check_range, resume
 from jjq.access.topic_log import TopicLog, TopicReader
 from jjq.access.topic_state import TopicState
 from jjq.base.single_columns import unwrap_column
-from jjq.config import has_bases, has_snapshots
 from jjq.errors import DamagedSegment, DataLoss, JjqError, TopicDeleted
 from jjq.format.sealed import SEALED_BATCH_BYTES
 from jjq.format.statistics import Outline
@@ -104,7 +103,7 @@ class TableSource(TopicState):
         first_row = self._first_row
         if first_row is None:
             return
-        continuation = self._row.swap.continuation
+        continuation = self._row.continuation
         if continuation is None:
             return
         for position in positions:
@@ -124,7 +123,7 @@ class TableSource(TopicState):
 
     def _check_start(self, start: Any, partitions: Sequence[int] | None = None) -> None:
         """Warns if a read starts before rows that a correction removed, so that records may repeat."""
-        continuation = self._row.swap.continuation
+        continuation = self._row.continuation
         if continuation and (continuation.kept or continuation.lowest):
             if partitions is None:
                 partitions = range(len(continuation.floors))
@@ -135,7 +134,7 @@ class TableSource(TopicState):
 
     def _check_ranges(self, start: Any, end: Any, partitions: Sequence[int] | None) -> None:
         """Raises OffsetOutOfRange if a correction has moved records of the requested range to later offsets."""
-        if not isinstance(end, int | Mapping) or not self._row.swap.continues:
+        if not isinstance(end, int | Mapping) or not self._row.continuation:
             return
         offsets = functools.cache(self.offsets)
 
@@ -198,7 +197,7 @@ class TableSource(TopicState):
 
     def uses_snapshots(self, *, skip: bool = False) -> bool:
         """Whether the store merges the table, in `read_table`. Only the store can read a base."""
-        return has_snapshots(self.row.config) and self._log.reads_tables(skip=skip and not has_bases(self.row.config))
+        return self.row.has_snapshots and self._log.reads_tables(skip=skip and not self.row.has_bases)
 
     def table_snapshots(self) -> list[TableSnapshot]:
         return self._log.snapshots() if self.uses_snapshots() else []
@@ -222,7 +221,7 @@ class TableSource(TopicState):
         return self._log.visible_ends(ts_us)
 
     def _base_snapshots(self) -> dict[int, TableSnapshot]:
-        snapshots = self.table_snapshots() if has_bases(self.row.config) else []
+        snapshots = self.table_snapshots() if self.row.has_bases else []
         return {snapshot.partition: snapshot for snapshot in snapshots if snapshot.is_base}
 
 

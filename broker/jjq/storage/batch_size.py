@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator
 
 import pyarrow as pa
 
-from jjq.config import TopicConfig, has_snapshots
+from jjq.config import TopicConfig
 from jjq.format import type_index
 from jjq.format.sealed import COMPRESSED_ROWS, SEALED_BATCH_BYTES, rebatch
 from jjq.model import Segment, TopicRow
@@ -22,7 +22,7 @@ class BatchSize:
 
     def __init__(self, topic: TopicRow, config: TopicConfig) -> None:
         is_scanned = topic.schema is not None and not (
-            has_snapshots(topic.config) or type_index.has_event_columns(topic.schema)
+            topic.has_snapshots or type_index.has_event_columns(topic.schema)
         )
         share = min(_LARGEST_BYTES, TOPIC_BYTES // topic.partitions) if is_scanned else 0
         batch_bytes = max(SMALLEST_BYTES, share) if config.compression else SEALED_BATCH_BYTES

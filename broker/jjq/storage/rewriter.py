@@ -6,7 +6,6 @@ from dataclasses import replace
 import pyarrow as pa
 
 from jjq.base.checks import MAX_INT
-from jjq.config import TopicConfig
 from jjq.errors import DamagedSegment
 from jjq.format.sealed import SealedWriter
 from jjq.model import Segment
@@ -37,7 +36,7 @@ class SegmentWriter:
         *,
         one_output: bool = False,
     ) -> None:
-        config = TopicConfig.from_dict(partition.topic.config)
+        config = partition.topic.settings
         self._sink = sink
         self._locate = partition.location
         self._topic_id = partition.topic.id

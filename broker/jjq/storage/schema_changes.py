@@ -42,7 +42,7 @@ class SchemaChanges:
         for text in versions:
             schema = schema_from_text(text)
             merged_schema = merge_schemas(merged_schema, schema)
-            check_keeps_keys(topic.schema, merged_schema, topic.config.get("key") or ())
+            check_keeps_keys(topic.schema, merged_schema, topic.settings.key or ())
             for field in schema:
                 if not can_represent_fields(merged_schema, [field]):
                     raise SchemaMismatch(

@@ -76,7 +76,7 @@ def replace_base(
 
     If rows were lost, the new snapshot records that in `intact_from`, so that reads of the table report the loss.
     """
-    new_base = write(storage, TopicConfig.from_dict(segments.topic.config), replace(old_base, key=None), intact_batches)
+    new_base = write(storage, segments.topic.settings, replace(old_base, key=None), intact_batches)
     if new_base.rows < old_base.rows:
         new_base = replace(new_base, intact_from=old_base.end)
     new_base = replace(new_base, created_at=max(storage.now_us(), old_base.created_at + 1))

@@ -49,7 +49,7 @@ class PartitionWriter:
         self._sink = sink
         self.topic = topic
         self.partition = partition
-        self._config = config or TopicConfig.from_dict(topic.config)
+        self._config = config or topic.settings
         self._owner = owner
         self._finished_files = finished_files
         self.schema_version = topic.schema_version

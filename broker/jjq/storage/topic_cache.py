@@ -8,7 +8,6 @@ from jjq.catalog.base import Catalog
 from jjq.catalog.rows import topic_row
 from jjq.columns.evolution import schema_from_text
 from jjq.columns.schema import physical_schema_of
-from jjq.config import TopicConfig
 from jjq.format import snapshots
 from jjq.format.contracts import LogSettings
 from jjq.format.kafka_routing import min_partition_count
@@ -74,7 +73,7 @@ class TopicMetadata:
         row = self.row()
         if appending:
             check_name_is_current(row.id, row.name)
-        config = TopicConfig.from_dict(row.config)
+        config = row.settings
         return LogSettings(
             row.name,
             row.schema_version,

@@ -18,7 +18,6 @@ from jjq import DamagedSegment, DataLoss, ReadPoint, Slice, Topic, TopicDeleted
 from jjq.access.read_point import last_emptied, last_redacted
 from jjq.base.clock import EPOCH
 from jjq.base.names import is_hidden
-from jjq.config import has_bases
 from jjq.history.stretches import StreamPosition, TopicPositions
 from jjq.scans.dividing import Divided
 from pyspark_jjq.adapter import layouts
@@ -176,7 +175,7 @@ def _has_lost_rows(options: SourceOptions, fixed_topic: FixedTopic, view: TopicV
     bounds = zip(view.offsets, fixed_topic.start, fixed_topic.end, strict=True)
     start_offsets = {partition: start for partition, start, end in bounds if start < end}
     if last_emptied(topic.row) > fixed_topic.emptied_at:
-        return bool(start_offsets) or (has_bases(topic.row.config) and any(fixed_topic.end))
+        return bool(start_offsets) or (topic.row.has_bases and any(fixed_topic.end))
     return options.change_feed and any(
         offsets.start > start_offsets.get(offsets.partition, offsets.start) for offsets in topic.offsets()
     )

@@ -11,7 +11,6 @@ from pyspark.sql.datasource import InputPartition
 
 from jjq import InvalidArgument, PartitionOffsets, Slice, Topic
 from jjq.base.clock import EPOCH
-from jjq.config import has_bases
 from jjq.filters.predicates import Compare, Predicate
 from jjq.filters.pruning import Filter
 from jjq.history.stretches import TopicPositions
@@ -59,7 +58,7 @@ def current_offsets(table: CatalogTable, topic: Topic) -> Sequence[PartitionOffs
 
 def is_counted(table: CatalogTable, topic: Topic) -> bool:
     """Return whether a table has one row for each offset in its range."""
-    return not (table.latest or table.feed or has_bases(topic.row.config)) and (
+    return not (table.latest or table.feed or topic.row.has_bases) and (
         table.as_of_us is None or topic.config.timestamps == "broker"
     )
 
@@ -222,7 +221,7 @@ class TableReader(QueryReader):
         rows = RowFormat.of([topic], schema, options, is_pruned=True)
         where = all_of([rows.where or ALWAYS, time_filter, translate(filters, {field.name: field for field in schema})])
         rows = replace(rows, where=None if where == ALWAYS else where)
-        with_base = has_bases(topic.row.config) and not table.latest
+        with_base = topic.row.has_bases and not table.latest
         super().__init__(options, rows, [table.id], [topic], with_base=with_base)
 
     def look_up(self, record_keys: list[bytes]) -> Iterator[pa.RecordBatch] | None:

@@ -15,7 +15,6 @@ import jjq
 from jjq.access.offset_translation import translate
 from jjq.base.imports import hide_lazy_imports
 from jjq.columns.declared_key import DELETED
-from jjq.config import has_bases
 from jjq.debezium.alterations import Alterations, Columns
 from jjq.debezium.changes import check_key, key_schema, plan_changes, table_of, unordered_error
 from jjq.debezium.columns import parse_columns
@@ -174,7 +173,7 @@ class Replica:
         """Decode a micro-batch's records, and return a queue of each partition's events in offset order."""
         source = self._store.topic(self._source)
         offsets = source.offsets()
-        has_base = has_bases(source.row.config)  # a stream starts with the base
+        has_base = source.row.has_bases  # a stream starts with the base
         # A correction or replacement also raises the start, but a read from offset 0 then goes on there.
         has_lost_start = any(
             translate(source.row, None, bounds.partition, 0).offset < bounds.start for bounds in offsets

@@ -23,7 +23,7 @@ def first_added_offsets(table: Topic, old_version: Version, swap: Version) -> li
         return [end for end, _ in old_version.places]  # needs neither version's topic, which may be gone
     with contextlib.suppress(TopicDeleted, DataLoss, OffsetOutOfRange):
         new_topic = table.pinned(swap.topic_id)
-        continuation = new_topic.row.swap.continuation
+        continuation = new_topic.row.continuation
         if continuation and (continuation.kept or any(continuation.starts)):
             new_partition_offsets = [0] * (len(swap.places) - len(old_version.places))
             # The overwrite has kept the offsets, and put the new rows last.

@@ -27,7 +27,7 @@ def batch_offset_ranges(
     if not any(isinstance(boundary, Instant | TimesByTopic) for boundary in (starting, ending)):
         return {}
     topic = pinned_topic(options.path, view.id)
-    if not topic.row.swap.backdated:
+    if not topic.row.succession.backdated:
         return {}
     offsets = {p: OffsetInterval(begin.offset, end.partitions[p].offset) for p, begin in start.partitions.items()}
     limits = {p: bounds.end for p, bounds in view.offsets.items()}
@@ -79,6 +79,6 @@ def _count_older(options: SourceOptions, view: TopicView, boundary: Boundary, po
     offsets = {p: start.offset for p, start in positions.partitions.items()}
     with contextlib.suppress(TopicDeleted):  # reported when its records are planned
         topic = pinned_topic(options.path, view.id)
-        if topic.row.swap.backdated:
+        if topic.row.succession.backdated:
             return count_older_rows(topic, to_read_position(options, boundary, view), offsets)
     return 0

@@ -57,7 +57,7 @@ def leads_to(path: str, start: TopicPositions, goal_id: str) -> bool:
 
 def _has_no_new_rows(topic: Topic, old_id: str) -> bool:
     """Whether the corrections since an earlier topic have only removed and updated rows."""
-    continuation = topic.row.swap.continuation
+    continuation = topic.row.continuation
     if continuation is None:
         return False
     steps = continuation.distance(old_id)
@@ -169,7 +169,7 @@ class SkippedCorrections:
             state = None  # set only if the stream is already in the current topic
             if saved_topic.id == goal_id == views[name].id:
                 with contextlib.suppress(TopicDeleted):
-                    swapped_at = pinned_topic(self._options.path, goal_id).row.swap.swapped_at
+                    swapped_at = pinned_topic(self._options.path, goal_id).row.tenure.swapped_at
                     state = (goal_id, saved_topic.version, swapped_at)
                 caught_up = self._caught_up_by_name.get(name)
                 if caught_up is not None and caught_up.state == state:
@@ -307,7 +307,9 @@ class SkippedCorrections:
         for i in (first_index, *range(len(ids) - 1, first_index, -1)):
             with contextlib.suppress(TopicDeleted):
                 topic = table.pinned(ids[i])
-                if topic.row.keeps_offsets_of(ids[stretch_index]) or topic.row.swap.reverted_topic(ids[stretch_index]):
+                if topic.row.keeps_offsets_of(ids[stretch_index]) or topic.row.revert.reverted_topic(
+                    ids[stretch_index]
+                ):
                     return i, topic
                 if corrected_copy is None and topic.row.find_copy(ids[stretch_index]):
                     corrected_copy = i, topic

@@ -84,7 +84,7 @@ class FeedCorrections:
     def _plan_route(self, name: str, position: TopicPositions, goal_id: str) -> list[Stretch] | None:
         path = self._options.path
         topic = find_retained_topic(path, goal_id)
-        if topic is None or not topic.row.swap.last_replaced_at or not records_are_rows(topic):
+        if topic is None or not topic.row.tenure.last_replaced_at or not records_are_rows(topic):
             return None
         try:
             return FeedRoutes(topic).plan(position, partitions=self.assigned_partitions(name))

@@ -19,7 +19,6 @@ from pyspark.sql.types import StructType
 
 from jjq import InvalidArgument, Topic
 from jjq.columns.declared_key import DELETED
-from jjq.config import has_bases
 from pyspark_jjq.options.boundaries import EARLIEST, Instant, names_earliest
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read.rows import filter_column_names
@@ -60,7 +59,7 @@ def check_stream_choice(options: SourceOptions, topic: Topic) -> None:
 def _needs_base(options: SourceOptions, topics: Sequence[Topic]) -> bool:
     if options.latest_by_key or options.selection.version is not None:
         return False
-    return names_earliest(options.starting or EARLIEST) and any(has_bases(topic.row.config) for topic in topics)
+    return names_earliest(options.starting or EARLIEST) and any(topic.row.has_bases for topic in topics)
 
 
 def _has_chosen(options: SourceOptions) -> bool:

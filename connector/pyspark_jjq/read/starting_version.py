@@ -8,7 +8,6 @@ import contextlib
 
 from jjq import DataLoss, InvalidArgument, SchemaMismatch, Topic
 from jjq.history.stretches import StreamPosition, TopicPositions, end_positions_of
-from jjq.history.versions import TOOK_NAME_AT
 from jjq.scans import history
 from jjq.scans.feed_commits import starting_offsets
 from jjq.scans.feed_positions import feed_position
@@ -106,5 +105,5 @@ def _find_in_replaced_topic(topic: Topic, number: int) -> TopicPositions | None:
     previous_version = next((version for version in routes.versions if version.version == number - 1), None)
     if previous_version is None or previous_version.topic_id == topic.id:
         return None
-    may_be_another_tables = previous_version.timestamp < topic.row.config.get(TOOK_NAME_AT, 0)
+    may_be_another_tables = previous_version.timestamp < topic.row.state.took_name_at
     return None if may_be_another_tables else end_positions_of(previous_version)

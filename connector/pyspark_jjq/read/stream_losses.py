@@ -5,7 +5,6 @@ from collections.abc import Collection
 
 from jjq import DataLoss, Forbidden, SchemaMismatch, Topic, TopicDeleted
 from jjq.base.names import is_hidden
-from jjq.config import has_bases
 from jjq.history.stretches import StreamPosition
 from jjq.history.versions import ANY_VERSION
 from pyspark_jjq.options.parse import SourceOptions
@@ -34,7 +33,7 @@ def current_name(path: str, topic_id: str) -> str | None:
 
 def _was_reverted_since(topic: Topic, old_id: str) -> bool:
     """Return whether the table has been reverted since the topic `old_id` had its name."""
-    if old_id in topic.row.swap.reverted_topic_ids:
+    if old_id in topic.row.succession.reverted_topic_ids:
         return True
     versions = topic.versions(up_to=ANY_VERSION)
     later_versions = list(itertools.takewhile(lambda version: version.topic_id != old_id, versions))
@@ -57,7 +56,7 @@ class StreamLosses(LossPolicy):
 
     def describe_missing_records(self, loss: DataLoss, name: str) -> str:
         topic = find_topic(open_store(self._path), name)
-        if topic is None or not has_bases(topic.row.config):
+        if topic is None or not topic.row.has_bases:
             return str(loss)
         return (
             f"{loss}. A history or a vacuum has merged them into the topic's base. To get every current row, "

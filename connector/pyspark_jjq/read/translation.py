@@ -36,7 +36,7 @@ def first_retained_successor(path: str, current_topic: Topic, old_id: str) -> To
 
 def translate_positions(positions: TopicPositions, topic: Topic) -> tuple[TopicPositions, bool]:
     """Return positions in a topic that keeps their offsets, and whether they are exact. If not, records may repeat."""
-    if positions.id == topic.id or topic.row.swap.continuation is None:
+    if positions.id == topic.id or topic.row.continuation is None:
         return positions, True
     moves = {p: translate(topic.row, positions.id, p, position.offset) for p, position in positions.partitions.items()}
     partitions = {p: replace(positions.partitions[p], offset=move.offset) for p, move in moves.items()}

@@ -27,7 +27,7 @@ WHERE p.source_id = :topic_id AND COALESCE(c.next_offset, 0) < s.end_offset)
 ORDER BY s.base DESC LIMIT 1), start_offset)
 WHERE topic_id = :topic_id AND partition = :partition AND NOT EXISTS (
 SELECT 1 FROM topics t JOIN topics d ON d.name > '#new:' AND d.name < '#new;' AND substr(d.name, 39) = t.name
-WHERE t.id = :topic_id AND d.created_at > :drafts_since AND d.config LIKE '%"mode": "correct"%')
+WHERE t.id = :topic_id AND d.created_at > :drafts_since AND d.config LIKE {correcting})
 
 -- name: segments_before_start
 SELECT p.partition, s.uuid, s.kind, s.base, s.end_offset, s.length, s.crc, s.meta_crc, s.schema_version, s.min_ts,

@@ -1,5 +1,5 @@
 -- name: ephemeral_topics
-SELECT name, config FROM topics WHERE name > '$' AND config LIKE '%"ephemeral": true%' ORDER BY name
+SELECT name, config FROM topics WHERE name > '$' AND config LIKE {ephemeral} ORDER BY name
 
 -- name: partition_count
 SELECT partitions, name FROM topics WHERE id = :topic_id

@@ -90,5 +90,5 @@ WHERE kind = 'lost' AND topic_id IN (SELECT value FROM json_each(:topic_ids)) GR
 
 -- name: freed_names
 -- The settings of the renamed topics, and the names of the deleted ones.
-SELECT id, config FROM topics WHERE config LIKE '%"former_names"%'
+SELECT id, config FROM topics WHERE config LIKE {renamed}
 UNION ALL SELECT NULL, value FROM meta WHERE key = :key

@@ -263,7 +263,7 @@ class Archiver:
         """
         retired_ids = {row[0] for row in self._catalog.driver.rows("retired_topics", count=MAX_OFFSET)}
         rows = [row for row in self._catalog.awake_topics() if row.id not in retired_ids]
-        configs = {row.name: TopicConfig.from_dict(row.config) for row in rows}
+        configs = {row.name: row.settings for row in rows}
         for name in filter(is_replaced, list(configs)):
             current_config = configs.get(visible_name(name))
             if current_config is not None and replaced_topics_us(current_config) is not None:

@@ -15,7 +15,6 @@ from jjq.base import filesystem
 from jjq.base.clock import now_us
 from jjq.catalog.base import Catalog
 from jjq.catalog.retention import awaited_groups
-from jjq.config import TopicConfig
 from jjq.directory import layout
 from jjq.model import EPHEMERAL, ChannelRow, GroupOffset, LogPosition, SubscriberRow, TopicRow
 from jjq.system import files
@@ -105,4 +104,4 @@ def _placeholder_consumers(catalog: Catalog, topic: TopicRow) -> list[dict[str, 
 
 
 def _retention_waits(topic: TopicRow) -> bool | tuple[str, ...]:
-    return TopicConfig.from_dict(topic.config).retention_waits
+    return topic.settings.retention_waits

@@ -35,7 +35,7 @@ class TopicFiles:
         self.saved_crcs: dict[str, int | None] = json.loads(catalog.meta(SAVED_TOPICS) or "{}")
         self._saved_names: dict[str, str] = json.loads(catalog.meta(_SAVED_NAMES) or "{}")
         self._renamed_ids = {
-            topic.id for topic in topics if topic.swap.at and self._saved_names.get(topic.id) != topic.name
+            topic.id for topic in topics if topic.tenure.at and self._saved_names.get(topic.id) != topic.name
         }
         # A replaced topic that was never archived under its name counts too, because a revert can bring it back.
         self.incoming_ids = {

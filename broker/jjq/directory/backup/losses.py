@@ -147,7 +147,7 @@ def _is_forgotten(topic: TopicRow, backup_events: set[ProvenanceEvent], events: 
     if any(event.kind == REBUILT and topic.id not in event.subject for event in events - backup_events):
         return True
     # The two histories diverge at the first copy that only one of them has.
-    created_at = max(topic.created_at, topic.swap.history_from)  # a corrected topic can have an earlier one's time
+    created_at = max(topic.created_at, topic.tenure.history_from)  # a corrected topic can have an earlier one's time
     is_later = any(event.kind == COPIED and event.time_us < created_at for event in events ^ backup_events)
     return is_later and _was_restored(events - backup_events)
 

@@ -2,11 +2,12 @@
 
 from pathlib import Path
 
-from jjq.access.rollbacks import Rollback, with_rollback
+from jjq.access.rollbacks import with_rollback
 from jjq.catalog.base import Catalog
 from jjq.catalog.rows import update_topic
 from jjq.directory import layout, provenance
 from jjq.format.stream import last_entry
+from jjq.history.topic_state import Rollback
 
 
 def current_until(source: Path, catalog: Catalog, *, is_restore: bool) -> int | None:

@@ -30,7 +30,6 @@ from jjq.format.sequences import (
     from_producer_fields,
 )
 from jjq.format.stream import StreamReader
-from jjq.model import SWAP
 
 BatchesByProducer = dict[int, list[ProducerBatch]]  # by producer
 
@@ -166,7 +165,7 @@ class PartitionProducers:
             for producer in (self._unsaved_producers if lineage == self._lineage else ())
             if all(batch.base < self._recent_batches[producer][-1].base for batch in self._load_batches(producer))
         }
-        if self._unsaved_producers and (topic := self._catalog.topic_by_id(self._topic_id)) and SWAP in topic.config:
+        if self._unsaved_producers and (topic := self._catalog.topic_by_id(self._topic_id)) and topic.tenure.at:
             # A revert or rename has dropped the earlier batches on purpose.
             self._unsaved_producers = {
                 producer

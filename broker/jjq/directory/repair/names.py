@@ -5,9 +5,8 @@ from dataclasses import replace
 
 from jjq.base.names import is_earlier
 from jjq.directory.repair.candidates import RecoveredTopic
-from jjq.directory.topic_file import MOVING
-from jjq.history.swap_record import SwapRecord
-from jjq.model import DRAFT_PREFIX, SWAP, is_hidden, is_replaced, replaced_name, visible_name
+from jjq.history.swap_record import DraftRecord, RevertRecord, Succession, Tenure
+from jjq.model import DRAFT_PREFIX, is_hidden, is_replaced, replaced_name, visible_name
 
 
 def assign_names(topics: Collection[RecoveredTopic], has_records: Callable[[RecoveredTopic], bool]) -> list[str]:
@@ -27,8 +26,10 @@ def assign_names(topics: Collection[RecoveredTopic], has_records: Callable[[Reco
     used_names = set()
     # A crash while creating or deleting a topic can also leave two topics with one name. The latest swapped topic keeps
     # the name, then the topic with records, then the older topic.
-    for topic in sorted(topics, key=lambda topic: (-topic.row.swap.at, not has_records(topic), topic.row.created_at)):
-        if topic.row.config.pop(MOVING, False) and is_hidden(topic.row.name):
+    for topic in sorted(topics, key=lambda topic: (-topic.row.tenure.at, not has_records(topic), topic.row.created_at)):
+        was_moving = topic.row.state.moving
+        topic.row = topic.row.with_state(topic.row.state._replace(moving=False))
+        if was_moving and is_hidden(topic.row.name):
             set_aside(topic, "was being swapped, with an unknown outcome")
         elif topic.row.name in used_names and is_replaced(topic.row.name):
             topic.row = replace(topic.row, name=replaced_name(visible_name(topic.row.name), topic.row.id))
@@ -40,7 +41,7 @@ def assign_names(topics: Collection[RecoveredTopic], has_records: Callable[[Reco
 
 def _finish_renames(topics: Collection[RecoveredTopic]) -> None:
     """Gives each earlier replaced topic the name of its table. A rename saves their files last."""
-    rows = sorted((topic.row for topic in topics), key=lambda row: row.swap.at)
+    rows = sorted((topic.row for topic in topics), key=lambda row: row.tenure.at)
     names = {
         row.table_id: visible_name(row.name)
         for row in rows
@@ -56,8 +57,14 @@ def _finish_swaps(topics_by_id: dict[str, RecoveredTopic]) -> None:
 
     Each topic file records all the names that its last swap assigned, so one saved file proves the whole swap.
     """
-    for swap in sorted((topic.row.swap for topic in topics_by_id.values()), key=lambda swap: swap.at):
+    for swap in sorted((topic.row.tenure for topic in topics_by_id.values()), key=lambda tenure: tenure.at):
         for topic_id, name in swap.names.items():
-            if (topic := topics_by_id.get(topic_id)) is not None and topic.row.swap.at < swap.at:
-                config = topic.row.config | {SWAP: SwapRecord(at=swap.at).to_stored_fields(), MOVING: False}
-                topic.row = replace(topic.row, name=name, config=config)
+            if (topic := topics_by_id.get(topic_id)) is not None and topic.row.tenure.at < swap.at:
+                state = topic.row.state._replace(
+                    tenure=Tenure(at=swap.at),
+                    succession=Succession(),
+                    revert=RevertRecord(),
+                    draft=DraftRecord(),
+                    moving=False,
+                )
+                topic.row = replace(topic.row, name=name).with_state(state)

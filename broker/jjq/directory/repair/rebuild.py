@@ -19,7 +19,7 @@ from jjq.catalog.versions import REPAIR_LINEAGES
 from jjq.columns.evolution import extends_schema, merge_schemas
 from jjq.columns.provisional import adopt_replacements
 from jjq.columns.schema import RAW_SCHEMA, physical_schema_of
-from jjq.config import MAX_PARTITIONS, TopicConfig, has_bases
+from jjq.config import MAX_PARTITIONS, TopicConfig
 from jjq.directory import layout, sidecars, topic_file
 from jjq.directory.log.salvage import DamagedFile
 from jjq.directory.repair.bases import find_base_snapshot, restore_base_snapshot
@@ -49,6 +49,7 @@ from jjq.errors import SchemaMismatch
 from jjq.format.codec import NO_TS, stream_head
 from jjq.format.sealed import file_crc
 from jjq.history.epochs import epoch_s
+from jjq.history.stored_config import StoredConfig
 from jjq.model import DRAFT_PREFIX, Segment, TableSnapshot, TopicRow, WriterInfo, is_hidden
 from jjq.reports import LostRange, RepairReport
 from jjq.scans.history import emptied_at
@@ -147,7 +148,7 @@ class CatalogRebuild:
                 lineages += [lineage for lineage in catalog.lineages(row.id, partition, -1) if lineage not in lineages]
         if topic is None and partitions:
             count = max(int(path.name) for path in partitions) + 1
-            config = TopicConfig().to_dict()
+            config = StoredConfig.of(TopicConfig())
             name = f"recovered-{directory.name[:8]}"
             topic = RecoveredTopic(
                 TopicRow(directory.name, name, count, config, 0, now_us(), None), {}, has_inferred_schemas=True
@@ -360,7 +361,7 @@ class CatalogRebuild:
         if snapshot is not None:
             self._base_snapshots.append(snapshot)
             start = snapshot.end
-        elif has_bases(topic.row.config) and start > emptied_at(topic.row, partition) and not _is_copy(topic.row):
+        elif topic.row.has_bases and start > emptied_at(topic.row, partition) and not _is_copy(topic.row):
             self._report.gone.append(
                 f"partition {partition} of topic {topic.row.name!r} has no base; the rows set before offset {start} are lost"
             )
@@ -562,4 +563,4 @@ def _has_segments(directory: Path) -> bool:
 
 def _is_copy(topic: TopicRow) -> bool:
     """Whether a draft's bases can only be copies of another topic's, which a killed revert may not have written yet."""
-    return topic.name.startswith(DRAFT_PREFIX) and bool(topic.swap.continues) and not topic.swap.pipes
+    return topic.name.startswith(DRAFT_PREFIX) and bool(topic.continuation) and not topic.draft.pipes

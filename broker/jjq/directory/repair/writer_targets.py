@@ -38,4 +38,4 @@ def _may_have_been_restored(target: WrittenTopic, table: RebuiltTable, committed
     """
     if table.topic.id != target.id and table.topic.named_at > committed_at:
         return True
-    return bool(table.topic.config.get("key")) and table.appended_at > committed_at
+    return bool(table.topic.settings.key) and table.appended_at > committed_at

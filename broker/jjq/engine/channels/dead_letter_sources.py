@@ -20,7 +20,7 @@ class SourcePosition(NamedTuple):
 def source_positions(topic: Topic, channel: ChannelRow, dead_letters: Iterable[Record]) -> list[SourcePosition]:
     """Returns the source positions of the dead letters that are from this channel."""
     positions = []
-    continuation = topic.row.swap.continuation
+    continuation = topic.row.continuation
     for dead_letter in dead_letters:
         headers = {name: value.decode(errors="replace") for name, value in source_headers_of(dead_letter).items()}
         topic_id = headers.get("topic-id", "")
@@ -50,7 +50,7 @@ def find_surviving(topic: Topic, candidates: Sequence[SourcePosition]) -> list[S
     for position in (position for position in candidates if position.partition in bounds):
         _, topic_id, partition, offset, timestamp = position
         # A revert copied the records, so the old offset is meaningless and the search starts at 0.
-        if topic_id in topic.row.swap.reverted_topic_ids:
+        if topic_id in topic.row.succession.reverted_topic_ids:
             moved_positions.setdefault((partition, timestamp), []).append(position._replace(offset=0))
         elif not translate(topic.row, topic_id, partition, offset).is_past_removals:
             moved_positions.setdefault((partition, timestamp), []).append(position)

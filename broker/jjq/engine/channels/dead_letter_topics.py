@@ -132,7 +132,7 @@ def check_fits(context: Context, topic: Topic, name: str, *, append_only: bool) 
     """Raises SchemaMismatch if a topic with this name exists and cannot hold the records of `topic`."""
     if (row := context.catalog.topic(name)) is None:
         return
-    if row.config.get("key"):
+    if row.settings.key:
         raise SchemaMismatch(f"topic {name!r} is keyed, so it cannot hold dead letters; choose another name")
     source, target = (RAW_SCHEMA if schema is None else schema for schema in (topic.schema, row.schema))
     try:

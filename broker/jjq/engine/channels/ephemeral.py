@@ -23,7 +23,7 @@ def reap(context: Context, row: ChannelRow) -> None:
             return
         context.coordinator.forget_channel(row.id)
         topic = context.topic_row(row.topic_id)
-        is_unused_ephemeral_topic = topic.config.get("ephemeral") and all(
+        is_unused_ephemeral_topic = topic.settings.ephemeral and all(
             channel.topic_id != topic.id for channel in context.catalog.channels()
         )
         if is_unused_ephemeral_topic:

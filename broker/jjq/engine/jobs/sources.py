@@ -110,7 +110,7 @@ def _feed_source(row: TopicRow, topic: ReadTopic, positions: TopicPositions) -> 
 
 def _record_source(tables: TopicListing, row: TopicRow, topic: ReadTopic, skips_corrections: bool) -> JobSource:
     source = source_at(row, topic.id, dict(topic.offsets))
-    can_follow = skips_corrections and not row.config.get("key")
+    can_follow = skips_corrections and not row.settings.key
     if row.id != topic.id and not can_follow:
         source.is_replaced = True
         source.could_use_feed = records_are_rows(tables.feed_routes(row).topic)

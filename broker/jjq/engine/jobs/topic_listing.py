@@ -7,7 +7,6 @@ from typing import NamedTuple
 from jjq.access.offset_translation import translate
 from jjq.engine.topic_log import open_topic
 from jjq.errors import DamagedSegment, StoreError
-from jjq.history.versions import EarlierNameUse
 from jjq.model import TopicOffsets, TopicRow
 from jjq.scans.feed_route import FeedRoutes
 from jjq.storage.context import Context
@@ -60,7 +59,7 @@ class TopicListing:
     def find_recreated(self, name: str, since: int) -> TopicRow | None:
         """Returns the topic that has taken the name of a deleted one after a time."""
         row = self._by_name.get(name)
-        if row is not None and row.created_at > since and EarlierNameUse.load(row.config).name == name:
+        if row is not None and row.created_at > since and row.state.earlier_use.name == name:
             return row
         return None
 

@@ -43,7 +43,7 @@ class _UnreadRecord(NamedTuple):
     appended_at: int | None  # of this record, if that is known
 
     def arrival(self, timestamp: int) -> int:
-        if self.topic.config.get("timestamps") != "producer":
+        if self.topic.settings.timestamps != "producer":
             return timestamp
         appended_at = self.segment.appended_at
         if not self.topic.created_at <= timestamp <= appended_at:

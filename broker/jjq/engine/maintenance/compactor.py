@@ -14,7 +14,6 @@ import pyarrow as pa
 
 from jjq.catalog.garbage import segment_keys
 from jjq.catalog.rows import PartitionRow
-from jjq.config import TopicConfig
 from jjq.engine.maintenance import claims, compaction
 from jjq.engine.maintenance.shared_segments import SharedSegments
 from jjq.errors import JjqError, ObjectStoreUnavailable, StoreClosed, TopicDeleted
@@ -105,9 +104,7 @@ class Compactor:
         The same holds for a replaced topic. It shares its sealed files, so rewriting them would only take more space.
         For the same reason, the current topic spares the files that it shares, unless it is being optimized.
         """
-        configs = {
-            topic_id: TopicConfig.from_dict(topics[topic_id].config) for topic_id in {row.topic_id for row in rows}
-        }
+        configs = {topic_id: topics[topic_id].settings for topic_id in {row.topic_id for row in rows}}
         fewest_files = self._housekeeping.writes_to_bucket
         partitions = [(row, configs[row.topic_id]) for row in rows if row.topic_id != self.optimized_id]
         candidates = [self._housekeeping.find_compactable(partitions, bucket_is_down=self._bucket_is_down)]

@@ -9,7 +9,6 @@ from collections.abc import Callable, Container, Sequence
 
 from jjq.base.names import is_earlier
 from jjq.catalog.meta_keys import Meta
-from jjq.config import TopicConfig
 from jjq.engine.swaps import hidden_topics
 from jjq.errors import JjqError
 from jjq.format.codec import crc32c
@@ -63,7 +62,7 @@ def _review_earlier_topics(
 
 def _conditions(context: Context, current_topic: TopicRow) -> str:
     """Describes what the work on a table's replaced topics depends on."""
-    config = TopicConfig.from_dict(current_topic.config)
+    config = current_topic.settings
     cold = context.cold.settings() if context.cluster is None else None
     bucket = None if cold is None else crc32c(f"{cold.url} {cold.token}".encode())
     return json.dumps([current_topic.name, config.local_retention_us, config.local_retention_bytes, bucket])

@@ -57,7 +57,7 @@ class HistoryMaintenance:
 
         A floor is the position of the slowest consumer that a partition's retention waits for.
         """
-        configs = {topic.id: (topic, TopicConfig.from_dict(topic.config)) for topic in topics}
+        configs = {topic.id: (topic, topic.settings) for topic in topics}
         history_limits = [
             (topic, TopicConfig(retention_us=config.history_us))
             for topic, config in configs.values()
@@ -78,7 +78,7 @@ class HistoryMaintenance:
         floors: Mapping[tuple[str, int], RetentionFloor],
     ) -> None:
         """Replaces expired segments with new base snapshots, as far as the awaited consumers in `floors` have read."""
-        config = TopicConfig.from_dict(topic.config)
+        config = topic.settings
         ranges = []
         for expired_range in expired_ranges:
             floor = floors.get((topic.id, expired_range.partition))
@@ -171,7 +171,7 @@ class HistoryMaintenance:
         bases_by_topic: dict[str, list[TableSnapshot]] = {}
         topics_by_id = {topic.id: topic for topic in topics}
         for base_snapshot in self._tombstones.update(topics, self._run.now):
-            if not self._is_recent(base_snapshot, TopicConfig.from_dict(topics_by_id[base_snapshot.topic_id].config)):
+            if not self._is_recent(base_snapshot, topics_by_id[base_snapshot.topic_id].settings):
                 bases_by_topic.setdefault(base_snapshot.topic_id, []).append(base_snapshot)
         return [(topics_by_id[topic_id], snapshots) for topic_id, snapshots in bases_by_topic.items()]
 
@@ -240,7 +240,7 @@ class HistoryMaintenance:
         def is_due(tx: Statements) -> bool:
             return is_vacuum or retention.has_same_limits(topic, tx)
 
-        waits = is_vacuum or TopicConfig.from_dict(topic.config).retention_waits
+        waits = is_vacuum or topic.settings.retention_waits
         references = dict(self._find_object_references(topic, base_snapshots))
         due_at = self._snapshots.dropped_due_at()
         snapshots = self._catalog.snapshots

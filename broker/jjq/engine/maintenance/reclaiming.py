@@ -54,7 +54,7 @@ def _reclaim(context: Context, has_room: Callable[[], bool], stop: threading.Eve
     A slow attempt that fails starts a `pause` of the same length, during which only obsolete files are removed.
     """
     started_at = time.monotonic()
-    settings_by_topic = {topic.id: topic.config for topic in context.catalog.awake_topics()}
+    settings_by_topic = {topic.id: topic.stored for topic in context.catalog.awake_topics()}
     is_paused = started_at < pause.until and settings_by_topic == pause.settings_by_topic
     while True:
         with Maintenance(context, stop=stop) as maintenance:

@@ -32,10 +32,8 @@ def has_same_limits(planned_topic: TopicRow, tx: Statements) -> bool:
     names = dict.fromkeys([planned_topic.name, visible_name(planned_topic.name)])
     rows = tx.row_each("topic_by_name", [{"name": name} for name in names])
     expiring_topics = select_expiring_topics([topic_row(row) for row in rows if row is not None])
-    settings = TopicConfig.from_dict(planned_topic.config)
-    return any(
-        topic.id == planned_topic.id and TopicConfig.from_dict(topic.config) == settings for topic in expiring_topics
-    )
+    settings = planned_topic.settings
+    return any(topic.id == planned_topic.id and topic.settings == settings for topic in expiring_topics)
 
 
 def drop(
@@ -59,7 +57,7 @@ def drop(
         for expiry in expiries
         if expiry.partition not in slowest_consumers or expiry.first_end <= slowest_consumers[expiry.partition].offset
     }
-    waits = TopicConfig.from_dict(topic.config).retention_waits
+    waits = topic.settings.retention_waits
     is_due = functools.partial(has_same_limits, topic)
     dropped_segments = catalog.history.expire(topic.id, end_offsets, waits, due_at, is_due) if end_offsets else []
     report.expired += len(dropped_segments)
@@ -81,7 +79,7 @@ def drop(
 
 def warn_unknown_waits(catalog: Catalog, topic: TopicRow) -> None:
     """Warns about unknown names in `retention_waits`. They are allowed, since the consumer may be created later."""
-    waits = TopicConfig.from_dict(topic.config).retention_waits
+    waits = topic.settings.retention_waits
     if isinstance(waits, bool):
         return
     consumer_names = {

@@ -10,12 +10,13 @@ import threading
 import time
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from functools import partial
+from operator import attrgetter
 
 from jjq.base.activity import SNAPSHOTS
 from jjq.base.checks import check_int
 from jjq.base.names import is_earlier
 from jjq.catalog.rows import PartitionRow
-from jjq.config import GRACE_US, TopicConfig
+from jjq.config import GRACE_US
 from jjq.engine import early_closes
 from jjq.engine.channels import ephemeral as ephemeral_channels
 from jjq.engine.maintenance import dormancy, retention, time_travel
@@ -186,7 +187,7 @@ class Maintenance:
         self._try_step("compaction", lambda: self._compactor.compact(topics, rows, merge=False))
 
     def _select_valid_topics(self, topics: list[TopicRow]) -> list[TopicRow]:
-        return [topic for topic in topics if self._try_step(topic.name, TopicConfig.from_dict, topic.config)]
+        return [topic for topic in topics if self._try_step(topic.name, attrgetter("settings"), topic)]
 
     @contextlib.contextmanager
     def _claim(self, duty: Duty, name: str) -> Iterator[bool]:
@@ -294,7 +295,7 @@ class Maintenance:
     def _seal_active(self, topics: list[TopicRow]) -> None:
         """Closes and seals the active segments, which are neither compressed nor subject to retention."""
         for topic in topics:
-            if not is_hidden(topic.name) and not topic.config.get("ephemeral"):
+            if not is_hidden(topic.name) and not topic.settings.ephemeral:
                 self._try_step(topic.name, self._close_if_large, topic)
         self.seal()
 
@@ -327,7 +328,7 @@ class Maintenance:
 
     def expire(self, *topics: TopicRow) -> int:
         """Drops expired segments, except those that an awaited consumer has not read. Returns their number."""
-        configs = ((topic, TopicConfig.from_dict(topic.config)) for topic in topics)
+        configs = ((topic, topic.settings) for topic in topics)
         limited_topics = {topic.id: (topic, config) for topic, config in configs if retention.has_limit(config)}
         expired_by_topic: dict[str, list[ExpiredSegments]] = {}
         for expiry in self._housekeeping.find_expired(list(limited_topics.values())):

@@ -40,7 +40,7 @@ class SharedSegments:
         if replaced_id is None or not any(_is_worth_sharing(segment) for run in runs for segment in run.inputs):
             return frozenset()
         if topic.id not in self._fingerprints_by_topic:
-            source_ids = [replaced_id, *topic.swap.reverted_topic_ids[-1:]]
+            source_ids = [replaced_id, *topic.succession.reverted_topic_ids[-1:]]
             self._fingerprints_by_topic[topic.id] = self._read_fingerprints(source_ids)
         fingerprints = self._fingerprints_by_topic[topic.id]
         return frozenset(segment.uuid for segment in segments if _fingerprint(segment) in fingerprints)

@@ -11,7 +11,6 @@ from collections.abc import Iterable, Iterator, Sequence
 import pyarrow as pa
 
 from jjq.columns.buffers import numbers_of
-from jjq.config import TopicConfig
 from jjq.engine.snapshots.files import FullSnapshotFile, UnusableSnapshot
 from jjq.errors import DamagedSegment
 from jjq.format import key_index
@@ -38,7 +37,7 @@ def is_rebuild_due(tail_rows: int, snapshot_rows: int) -> bool:
 
 def allows_bitmaps(topic: TopicRow) -> bool:
     """Whether a topic's settings allow bitmaps. Its store must also be a directory."""
-    config = TopicConfig.from_dict(topic.config)
+    config = topic.settings
     return config.compression is not None and config.local_retention_us is None and config.local_retention_bytes is None
 
 

@@ -8,7 +8,6 @@ from functools import partial
 import pyarrow as pa
 
 from jjq.base.clock import MINUTE_US
-from jjq.config import TopicConfig, has_snapshots
 from jjq.engine.maintenance import snapshot_building, snapshot_rules
 from jjq.engine.maintenance.garbage import GarbageCollector
 from jjq.engine.maintenance.snapshot_rules import BitmapCandidate
@@ -58,7 +57,7 @@ class SnapshotMaintenance:
     def _drop(self, topic: TopicRow | None, snapshots: Sequence[TableSnapshot]) -> None:
         """Drops snapshots of one topic. The files are removed promptly only if readers can get the rows elsewhere."""
         due_at = self.dropped_due_at()
-        history_us = None if topic is None else TopicConfig.from_dict(topic.config).history_us
+        history_us = None if topic is None else topic.settings.history_us
         may_leave_history = history_us and any(snapshot.created_at + history_us < due_at for snapshot in snapshots)
         if not may_leave_history and not any(snapshot.is_base for snapshot in snapshots):
             due_at = self._rewritten_due_at()
@@ -145,9 +144,7 @@ class SnapshotMaintenance:
 
         Two catalog statements serve all topics.
         """
-        tables = {
-            topic.name: topic for topic in topics if has_snapshots(topic.config) and not topic.config.get("ephemeral")
-        }
+        tables = {topic.name: topic for topic in topics if topic.has_snapshots and not topic.settings.ephemeral}
         if not tables:
             return
         newest_snapshots = {
@@ -213,7 +210,7 @@ class SnapshotMaintenance:
             tail_rows = part.end - (part.start if previous is None else previous.end)
             if tail_rows >= snapshot_rules.MIN_SEALING_ROWS and not snapshot_rules.are_sealed_to(segments, part.end):
                 unsealed_partitions.append(part.partition)
-        if unsealed_partitions and topic.config.get("retention_segments") is None:  # that limit would count them
+        if unsealed_partitions and topic.settings.retention_segments is None:  # that limit would count them
             self._seal(topic, unsealed_partitions)
         candidates = {}
         for part in likely_parts:

@@ -1,14 +1,12 @@
 """Maintains the catalog rows that a read as of a past time depends on."""
 
 import functools
-import json
 
 from jjq.base.clock import MINUTE_US
 from jjq.catalog import commit_times, feed_versions
 from jjq.catalog.base import Catalog
 from jjq.catalog.removal_times import record_removal
-from jjq.history.swap_record import SwapRecord
-from jjq.model import SWAP
+from jjq.history.stored_config import StoredConfig
 
 
 def maintain(catalog: Catalog) -> None:
@@ -27,9 +25,9 @@ def maintain(catalog: Catalog) -> None:
     orphaned_table_ids = {table_id for (table_id,) in catalog.driver.rows("version_origins")}
     topic_rows = catalog.driver.rows("time_travel_work", recent=commit_times.RECENT_COMMITS)
     for topic_id, config, is_unrecorded, last_old_commit in topic_rows:
-        settings = json.loads(config)
-        orphaned_table_ids.discard(SwapRecord.load(settings.get(SWAP, {})).origin or topic_id)
-        thin_before = None if commit_times.seeks_by_commit(settings) else last_old_commit
+        stored = StoredConfig.parse(config)
+        orphaned_table_ids.discard(stored.state.tenure.origin or topic_id)
+        thin_before = None if commit_times.seeks_by_commit(stored.settings) else last_old_commit
         if is_unrecorded or thin_before is not None:
             catalog.retry(functools.partial(update, topic_id, thin_before))
     for table_id in orphaned_table_ids:

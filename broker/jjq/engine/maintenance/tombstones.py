@@ -15,7 +15,6 @@ import pyarrow as pa
 from jjq.api.topic import Topic
 from jjq.catalog.meta_keys import Meta
 from jjq.columns.buffers import numbers_of
-from jjq.config import TopicConfig, has_bases
 from jjq.engine.bases import read_base_rows
 from jjq.model import TableSnapshot, TopicRow
 from jjq.scans import latest
@@ -65,7 +64,7 @@ class Tombstones:
 
     def update(self, topics: Sequence[TopicRow], now: Callable[[], int]) -> list[TableSnapshot]:
         """Updates and saves the ages of the deletes in base snapshots. Returns the bases that may have expired ones."""
-        configs = {topic.id: TopicConfig.from_dict(topic.config) for topic in topics if has_bases(topic.config)}
+        configs = {topic.id: topic.settings for topic in topics if topic.has_bases}
         if not configs:
             return []
         stored_ages = self._ages
@@ -86,7 +85,7 @@ class Tombstones:
 
     def first_retained_offsets(self, topic: TopicRow) -> Mapping[int, int] | None:
         """The offset from which a new base must keep deletes, by partition. None if the topic keeps none."""
-        if not TopicConfig.from_dict(topic.config).delete_retention_us:
+        if not topic.settings.delete_retention_us:
             return None
         return {p: self._ages.get((topic.id, p), _DeleteAges()).expired_end for p in range(topic.partitions)}
 

@@ -5,9 +5,7 @@ it as under a `history`. Each step leaves the store consistent, and a repeated c
 """
 
 import contextlib
-from dataclasses import replace
 
-from jjq.config import HAD_HISTORY, has_bases
 from jjq.engine import topics
 from jjq.engine.early_closes import close_early
 from jjq.engine.maintenance import claims, splitting
@@ -90,6 +88,6 @@ class Vacuum:
         context = self._context
         with context.storage.topics.lock(move.topic.id) as lock:
             topic = close_early(context, lock, context.topic_row(move.topic.id))
-            if not has_bases(topic.config):
-                lock.save(replace(topic, config=topic.config | {HAD_HISTORY: True}))
+            if not topic.has_bases:
+                lock.save(topic.with_state(topic.state._replace(had_history=True)))
         return context.topic_row(topic.id)

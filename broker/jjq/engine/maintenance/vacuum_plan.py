@@ -7,7 +7,6 @@ from typing import NamedTuple
 import pyarrow as pa
 
 from jjq.catalog import commit_times, continuations
-from jjq.config import TopicConfig
 from jjq.engine import topics
 from jjq.engine.channels.revival import find_revivable
 from jjq.engine.feed_commits import FeedCommits
@@ -39,12 +38,12 @@ class VacuumPlan(NamedTuple):
 def plan_vacuum(context: Context, name: str, cutoff: int) -> VacuumPlan:
     """Plans to erase the rows that were replaced or deleted by the time `cutoff`. Raises TopicInUse."""
     topic = topics.find(context, name)
-    if topic.config.get("ephemeral") and _replaces_by_key(topic):
+    if topic.settings.ephemeral and _replaces_by_key(topic):
         raise InvalidArgument(f"topic {name!r} is ephemeral, so it cannot be vacuumed; empty or delete it instead")
     old_topics = []
     recent_topics = []
     for row, hidden_at in hidden_topics.list_with_times(context, name):
-        is_rebuilding = bool(row.swap.pipes) and not is_replaced(row.name)  # its rows come from the pipe's source
+        is_rebuilding = bool(row.draft.pipes) and not is_replaced(row.name)  # its rows come from the pipe's source
         if hidden_at <= cutoff and not is_rebuilding:
             old_topics.append(row)
         else:
@@ -77,7 +76,7 @@ def plan_vacuum(context: Context, name: str, cutoff: int) -> VacuumPlan:
 
 def _replaces_by_key(topic: TopicRow) -> bool:
     """Whether a record replaces the earlier ones with its key. In any other topic, every record is a current row."""
-    config = TopicConfig.from_dict(topic.config)
+    config = topic.settings
     return bool(config.key) or config.cleanup_policy == "compact"
 
 
@@ -88,7 +87,7 @@ def _end_offsets_at(context: Context, topic: TopicRow, cutoff: int) -> dict[int,
     offsets = reader.source.offsets(partitions)
     if cutoff == NO_PERIOD:
         return {bounds.partition: bounds.end for bounds in offsets if bounds.end > bounds.start}
-    has_write_times = commit_times.has_commit_times(topic.config)
+    has_write_times = commit_times.has_commit_times(topic.settings)
     if has_write_times and cutoff < visible_from(topic):
         # A restore or a correction has copied older records, which have kept their timestamps.
         seek_offsets = reader.seek_times(partitions, cutoff + 1, by_commit=False)
@@ -156,8 +155,8 @@ def _find_lagging_streams(
     corrected_topics = [row for row in old_topics if is_replaced(row.name) and topic.keeps_offsets_of(row.id)]
     if not corrected_topics:
         return set()
-    corrected_at = max(row.swap.swapped_at for row in corrected_topics)
-    successors = [row.swap.continuation for row in retained_topics if row.numbered_by == topic.numbered_by]
+    corrected_at = max(row.tenure.swapped_at for row in corrected_topics)
+    successors = [row.continuation for row in retained_topics if row.numbered_by == topic.numbered_by]
     first_successor = min(filter(None, successors), key=lambda continuation: continuation.kept)
     floors = dict(enumerate(first_successor.highest_floors))
     subscribers = (row for row in context.catalog.subscribers() if row.topic_id == topic.id)

@@ -15,7 +15,6 @@ from jjq.api.topic import Topic
 from jjq.base.imports import hide_lazy_imports
 from jjq.catalog.pipes import BLOCKED, PipeCatalog, PipeConflict, PipeProgress, PipeRow
 from jjq.columns.evolution import schema_from_text
-from jjq.config import EMPTIED
 from jjq.decoding.protobuf_settings import with_compiled_proto
 from jjq.engine import topics
 from jjq.engine.channels.dead_letter_topics import topics_used_by_channels
@@ -92,7 +91,7 @@ class EnginePipes:
         settings = replace(settings, dead_letter=dead_letter)
         _check_no_loop(pipes, settings)
         target = check_settings(context, settings)
-        is_keyed = settings.key or (target and target.config.get("key"))
+        is_keyed = settings.key or (target and target.settings.key)
         if not is_keyed:
             _check_no_twin(pipes, source.id, settings)
         earliest_offsets = self._catalog.start_offsets(source.id)
@@ -100,9 +99,9 @@ class EnginePipes:
         resumed_positions: dict[int, LogPosition] = {}
         if target is not None:
             resumed_positions = self._find_resume_positions(source, target, start, positions)
-            settings = replace(settings, key=tuple(target.config.get("key") or ()))
+            settings = replace(settings, key=tuple(target.settings.key or ()))
             added_columns = None if settings.schema is None else declared_columns(settings)
-            if added_columns is not None or target.config.get("timestamps") != "producer":
+            if added_columns is not None or target.settings.timestamps != "producer":
                 state = topics.state_of(context, target)
                 topics.alter(
                     context, state, partitions=None, added_columns=added_columns, settings={"timestamps": "producer"}
@@ -140,7 +139,7 @@ class EnginePipes:
         # A deleted pipe between these topics leaves its last progress.
         last_progress = self._catalog.deleted_pipe_positions(source.id, row.id)
         may_revive_rows = (
-            is_earliest and not twin_pipes and has_source_columns(row.schema) and EMPTIED not in row.config
+            is_earliest and not twin_pipes and has_source_columns(row.schema) and row.state.emptied is None
         )
         inherited_progress = None  # the progress of pipes into a topic that the target has replaced
         if may_revive_rows and (is_empty or not last_progress):
@@ -172,7 +171,7 @@ class EnginePipes:
             end_offsets = source_end_offsets(self._context, target, source.name)
             # Release 0.5.0 passed no positions on to a replacement, which may also have deleted the last rows.
             if end_offsets:
-                for former_id in {row.table_id, *row.swap.names}:
+                for former_id in {row.table_id, *row.tenure.names}:
                     for partition, progress in self._catalog.deleted_pipe_positions(source.id, former_id).items():
                         end_offsets[partition] = max(progress.offset, end_offsets.get(partition, 0))
         if starts_over and _was_rolled_back(source) and source_end_offsets(self._context, target, source.name):

@@ -20,7 +20,6 @@ from jjq.catalog.pipes import PipeProgress
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED
 from jjq.columns.json_values import decode_base64
-from jjq.config import EMPTIED
 from jjq.decoding.names import RESCUED, SOURCE_COLUMNS, column_name
 from jjq.decoding.rescue import has_inexact_time
 from jjq.decoding.values import as_number, json_text, parse_time
@@ -175,7 +174,7 @@ class RebuildComparison:
         """
         offsets = old_table.offsets()
         start_sum = sum(numbered_from(old_table.row))
-        was_emptied = EMPTIED in old_table.row.config
+        was_emptied = old_table.row.state.emptied is not None
         was_trimmed = not old_table.key and sum(partition.start for partition in offsets) > start_sum
         written_by_pipe = sum(progress.rows for progress in self.progress.values())
         written_in_all = sum(partition.end for partition in offsets) - start_sum

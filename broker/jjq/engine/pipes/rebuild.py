@@ -37,7 +37,6 @@ from jjq.engine.pipes.source import start_positions
 from jjq.engine.pipes.source_position_columns import SOURCE_OFFSET, SOURCE_TOPIC, with_current_offsets
 from jjq.engine.pipes.stored_rows import count_updated_rows, has_source_columns, stored_rows
 from jjq.engine.pipes.stored_warnings import add_warnings
-from jjq.engine.redaction_state import REDACTED
 from jjq.engine.swaps import swap
 from jjq.engine.swaps.raised_drafts import discard_draft, raise_offsets
 from jjq.engine.swaps.topic_users import check_unused
@@ -210,7 +209,7 @@ def _check_not_redacted(context: Context, pipe: PipeRow, accept_loss: bool) -> l
     warnings = []
     rebuilt_at = pipe.created_at if "rebuilt" in pipe.notes else 0
     for row in _output_topics(context, settings):
-        if REDACTED in row.config or table_redacted_at(row) > rebuilt_at:  # it may be a copy of a redacted topic
+        if row.state.redacted.at or table_redacted_at(row) > rebuilt_at:  # it may be a copy of a redacted topic
             problem = (
                 f"topic {row.name!r} was redacted, and a rebuild brings back the values that {settings.source!r} has"
             )
@@ -452,7 +451,7 @@ def _fingerprint(topic: Topic | None) -> object:
     """Returns a fingerprint (not a version number) that changes when the topic is written to, altered or emptied."""
     if topic is None:
         return None
-    return topic.id, topic.schema_version, topic.row.config, sum(offsets.end for offsets in topic.offsets())
+    return topic.id, topic.schema_version, topic.row.stored, sum(offsets.end for offsets in topic.offsets())
 
 
 def _locked_fingerprint(tx: Statements, name: str) -> object:
@@ -465,7 +464,7 @@ def _locked_fingerprint(tx: Statements, name: str) -> object:
         return None
     row = topic_row(columns)
     end_offsets = (PartitionRow(*values).end_offset for values in tx.rows("partitions", topic_id=row.id))
-    return row.id, row.schema_version, row.config, sum(end_offsets)
+    return row.id, row.schema_version, row.stored, sum(end_offsets)
 
 
 def cancel(context: Context, hidden_pipe: PipeRow) -> None:

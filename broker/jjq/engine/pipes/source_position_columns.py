@@ -4,7 +4,6 @@ import pyarrow as pa
 
 from jjq.columns import compute as pc
 from jjq.decoding.names import SOURCE_COLUMNS
-from jjq.history.reverted_topics import RevertedTopic
 from jjq.model import TopicRow
 from jjq.scans.history import initial_start_offsets
 
@@ -17,7 +16,7 @@ def with_current_offsets(rows: pa.RecordBatch, source: TopicRow) -> pa.RecordBat
 
     Each copy follows the end of its original, so an offset shows in which of them a pipe has read the record.
     """
-    if not source.swap.copy_of:
+    if not source.revert.copy_of:
         return rows
     partitions = pc.index_in(rows[SOURCE_PARTITION], pa.array(range(source.partitions), pa.int32()))
     stored_offsets = rows[SOURCE_OFFSET]
@@ -26,7 +25,7 @@ def with_current_offsets(rows: pa.RecordBatch, source: TopicRow) -> pa.RecordBat
     padding = pa.nulls(source.partitions - len(copy_starts), pa.int64())  # for partitions added since the revert
     row_copy_starts = pa.concat_arrays([copy_starts, padding]).take(partitions)
     # The last match counts: with the smaller shift of a later original, an earlier offset stays below the copy's start.
-    for original in map(RevertedTopic.load, source.swap.copy_of):
+    for original in source.revert.copy_of:
         shifts = pa.concat_arrays([pa.array(original.shifts, pa.int64()), padding]).take(partitions)
         moved_offsets = pc.add(stored_offsets, shifts)
         is_from_original = pc.and_(

@@ -119,7 +119,7 @@ def check_may_leave_dead_letters(context: Context, settings: PipeSettings) -> No
     """
     target = context.catalog.topic(settings.target)
     dead_letter_row = context.catalog.topic(str(settings.dead_letter))
-    skips_deletes = settings.key if target is None else target.config.get("sequence_by")
+    skips_deletes = settings.key if target is None else target.settings.sequence_by
     if not skips_deletes or dead_letter_row is None:
         return
     has_dead_letters = any(
@@ -134,7 +134,7 @@ def check_may_leave_dead_letters(context: Context, settings: PipeSettings) -> No
 
 def with_target_settings(settings: PipeSettings, target: TopicRow) -> PipeSettings:
     """Takes the table's settings from the target, which may have been created or altered outside the pipe."""
-    config = TopicConfig.from_dict(target.config)
+    config = target.settings
     history = settings.history
     if history is None or normalise_settings({"history": history})["history_us"] != config.any_history_us:
         history = config.to_settings()["history"]
@@ -216,17 +216,17 @@ def check_settings(context: Context, settings: PipeSettings, *, replacing: bool 
 
 def check_target(context: Context, settings: PipeSettings, target: TopicRow) -> None:
     """Raises an error if an existing topic does not fit the pipe's settings."""
-    if target.schema is None or target.config.get("ephemeral"):
+    if target.schema is None or target.settings.ephemeral:
         problem = "has no schema" if target.schema is None else "is ephemeral"
         raise SchemaMismatch(
             f"topic {target.name!r} {problem}, so it cannot be a "
             "pipe's target; choose a new name, or a topic with columns"
         )
-    if settings.is_mirror and (not target.config.get("key") or target.config.get("sequence_by")):
+    if settings.is_mirror and (not target.settings.key or target.settings.sequence_by):
         raise SchemaMismatch(f"a Debezium pipe needs a target with a key and no sequence_by, unlike {target.name!r}")
     _check_rescued(settings, target.schema)
     table_settings = _table_settings(settings)
-    table_settings["key"] = match_names(settings.key, target.schema.names) or target.config.get("key")
+    table_settings["key"] = match_names(settings.key, target.schema.names) or target.settings.key
     if settings.sequence_by:
         table_settings["sequence_by"] = match_names([settings.sequence_by], target.schema.names)[0]
     # The topic exists, so this only compares its settings with the wanted ones.
@@ -304,7 +304,7 @@ def create_target(context: Context, settings: PipeSettings, schema: pa.Schema, s
 
 
 def _check_dead_letter_topic(row: TopicRow) -> None:
-    if row.schema is not None or row.config.get("ephemeral"):
+    if row.schema is not None or row.settings.ephemeral:
         problem = "is ephemeral" if row.schema is None else "has a schema"
         raise SchemaMismatch(
             f"topic {row.name!r} {problem}, so it cannot hold a pipe's dead letters; choose another name"
@@ -313,7 +313,7 @@ def _check_dead_letter_topic(row: TopicRow) -> None:
 
 def dead_letter_settings(source: TopicRow) -> dict[str, Any]:
     """Returns the settings of a new dead-letter topic, with room for the source's records and the added headers."""
-    limit = min(TopicConfig.from_dict(source.config).max_record_bytes + _HEADER_BYTES, MAX_RECORD_BYTES)
+    limit = min(source.settings.max_record_bytes + _HEADER_BYTES, MAX_RECORD_BYTES)
     return {"timestamps": "producer", "max_record_bytes": limit}
 
 

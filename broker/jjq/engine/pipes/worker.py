@@ -182,7 +182,7 @@ class PipeWorker:
             if row is None:
                 return None
             targets.check_target(context, self._settings, row)
-            key = row.config.get("key")
+            key = row.settings.key
             if key and not self._settings.key:
                 PipeCatalog(context.catalog.driver).set_settings(pipe, replace(self._settings, key=key))
                 raise PipeConflict

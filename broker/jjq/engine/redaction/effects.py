@@ -54,7 +54,7 @@ def unread_changes(context: Context, topic: Topic, erased_offsets: Mapping[int, 
     effects = []
     for pipe in (pipe for pipe in pipes.all() if pipe.source_id == topic.id and not pipe.rebuild):
         target = context.catalog.topic(pipe.settings.target)
-        if pipe.is_keyed or pipe.settings.is_mirror or (target is not None and target.config.get("key")):
+        if pipe.is_keyed or pipe.settings.is_mirror or (target is not None and target.settings.key):
             progress = pipes.progress().get(pipe.id, {})
             unread_count = sum(
                 pc.greater_equal(offsets, progress.get(partition, PipeProgress()).offset).true_count

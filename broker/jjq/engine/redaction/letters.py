@@ -80,7 +80,7 @@ class DeadLetterSearch:
         """Whether a table has had this ID. `rows` has its current topic, and then the replaced ones."""
         if rows[0].table_id in (topic_id, self._table_ids.get(topic_id)):
             return True
-        return any(row.stands_for(topic_id) or topic_id in row.swap.reverted_topic_ids for row in rows)
+        return any(row.stands_for(topic_id) or topic_id in row.succession.reverted_topic_ids for row in rows)
 
     def _find_targets(self, rows: Sequence[TopicRow]) -> list[TopicRow]:
         """Returns the current topics to which a table's channels, including deleted ones, may have sent letters."""

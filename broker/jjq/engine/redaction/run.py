@@ -11,7 +11,6 @@ from collections.abc import Hashable, Iterator, Mapping, Sequence
 
 import pyarrow as pa
 
-from jjq.access.erased_times import ErasedTimes
 from jjq.access.objects import digests_in
 from jjq.api.backend import RedactionStep
 from jjq.api.topic import Topic
@@ -30,6 +29,7 @@ from jjq.errors import DamagedSegment, DataLoss, JjqError, StoreError, TopicDele
 from jjq.filters.pruning import intersect
 from jjq.format.projection import output_schema, project
 from jjq.format.sealed import BATCH_BYTES
+from jjq.history.topic_state import ErasedTimes
 from jjq.model import Segment, Slice, Where, is_replaced
 from jjq.plans.copies import split_by_partition
 from jjq.storage.context import Context
@@ -115,9 +115,9 @@ class Redaction:
         self._rewritten_ranges = set[OffsetRange]()  # by the redaction of another topic
         self._rules_by_version = dict[int, Hashable]()
         self._erased_times: list[ErasedTimes] = []
-        self._keys_end: dict[str, int] = {}
+        self._keys_end: dict[int, int] = {}
         self.replaced_segments: set[str] = set()  # segment IDs
-        self.effects = redaction_state.unreported_effects(topic.row)
+        self.effects = list(topic.row.state.redacted.effects)
 
     @property
     def has_matches(self) -> bool:
@@ -126,7 +126,7 @@ class Redaction:
     def has_work(self) -> bool:
         """Whether the search has found records, or an interrupted redaction must be finished."""
         self.topic.refresh()
-        return self.has_matches or not redaction_state.is_finished(self.topic.row)
+        return self.has_matches or not self.topic.row.state.redacted.finished
 
     def _step(self, records: int, done: int, total: int) -> RedactionStep:
         if self._is_copy:
@@ -240,7 +240,7 @@ class Redaction:
         positions = list[list[int]]()
         for done_count, (partition, offsets) in enumerate(matches.items(), 1):
             if not self._selection.is_everything:
-                self._keys_end[str(partition)] = offsets[-1].as_py() + 1
+                self._keys_end[partition] = offsets[-1].as_py() + 1
             # Erasing a key's latest record can make an older record current again. A filter on only the key
             # erases the older records too, so it needs no such check.
             if self._selection.tested_columns - {"_key"} and not self._is_copy:
@@ -279,7 +279,7 @@ class Redaction:
             locate_orphans(self._context, self._context.topic_row(self.topic.id).name)
 
     def _keep_state_unfinished(self) -> None:
-        if self._erased_times and redaction_state.is_finished(self._context.topic_row(self.topic.id)):
+        if self._erased_times and self._context.topic_row(self.topic.id).state.redacted.finished:
             self.save_state(finished=False)  # another redaction has finished meanwhile
 
     def rewrite(self) -> Iterator[RedactionStep]:

@@ -10,7 +10,6 @@ from jjq.api.topic import Topic
 from jjq.columns import compute as pc
 from jjq.columns.evolution import can_represent, can_represent_fields, merge_schemas
 from jjq.columns.schema import METADATA_TYPES
-from jjq.config import has_bases
 from jjq.decoding.names import SOURCE_COLUMNS
 from jjq.engine.redaction.json_escapes import in_any_spelling
 from jjq.engine.redaction.own_headers import keep_own_headers
@@ -194,7 +193,7 @@ def _path_of(name: str, schema: pa.Schema) -> FieldPath:
 
 def is_redactable(topic: TopicRow) -> bool:
     """Whether all of a topic's rows are in its log, and none needs its key to replace another."""
-    return not (topic.config.get("key") or topic.config.get("cleanup_policy") == "compact" or has_bases(topic.config))
+    return not (topic.settings.key or topic.settings.cleanup_policy == "compact" or topic.has_bases)
 
 
 def check_topic(topic: Topic) -> None:

@@ -3,7 +3,6 @@
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
 
-from jjq.access.rollbacks import rollbacks_of
 from jjq.catalog import versions
 from jjq.catalog.meta_keys import Meta
 from jjq.catalog.writers import BatchRecord
@@ -120,7 +119,7 @@ class TargetHistory:
         times = [self.writers_lost_at()]
         topic = self._context.catalog.topic(self._target.name)
         if topic is not None:
-            times += [rollback.restored_at for rollback in rollbacks_of(topic)]
+            times += [rollback.restored_at for rollback in topic.state.rollbacks]
             failovers = self._context.storage.failovers()
             times += [failover.until for failover in failovers if failover.until > topic.created_at]
         return max(times) > since

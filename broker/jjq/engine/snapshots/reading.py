@@ -146,7 +146,7 @@ def _filter_visible_rows(
     for partition, rows in winners:
         if not topic.key and not request.unfiltered and rows["_key"].null_count:
             # A redaction before the topic became compacted may have erased keys, which is not an error.
-            skip = request.skip or "redacted" in topic.row.config
+            skip = request.skip or bool(topic.row.state.redacted.at)
             latest.report_keyless(topic, partition, rows["_offset"].filter(rows["_key"].is_null()), skip=skip)
             rows = rows.filter(rows["_key"].is_valid())
         if request.deletes and topic.key:  # a base keeps some deletes for their sequence, with the key erased

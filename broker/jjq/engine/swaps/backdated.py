@@ -1,13 +1,11 @@
 """Records the offsets of a topic's backdated rows, which `scans/backdated.py` describes and reads."""
 
 from collections.abc import Iterable, Sequence
-from dataclasses import replace
 
 from jjq.access.offset_translation import translate
 from jjq.errors import InvalidArgument
-from jjq.history.continuation import CopiedPartition
 from jjq.history.swap_record import BackdatedRange
-from jjq.model import DRAFT_PREFIX, SWAP, PartitionOffsets, TopicRow
+from jjq.model import DRAFT_PREFIX, PartitionOffsets, TopicRow
 from jjq.storage.context import Context
 
 # For each partition. Beyond that, the oldest ranges are joined, and the records between them count as backdated too.
@@ -31,8 +29,8 @@ def record_ranges(context: Context, draft_id: str, offset_ranges: Sequence[Backd
             )
             if not are_ranges_valid:
                 raise InvalidArgument("backdated rows need a partition, and offsets that count back from its end")
-            state = draft.swap._replace(backdated_from_end=offset_ranges, backdated_if_carried=if_carried)
-            lock.save(replace(draft, config=draft.config | {SWAP: state.to_stored_fields()}))
+            record = draft.draft._replace(backdated_from_end=offset_ranges, backdated_if_carried=if_carried)
+            lock.save(draft.with_draft(record))
 
     context.catalog.retry(attempt)
 
@@ -49,14 +47,14 @@ def after_swap(
     They are the ranges recorded for the draft, and the ranges of `corrected_topic` translated to the new offsets.
     """
     offset_ranges = []
-    draft_ranges = [BackdatedRange(*entry) for entry in draft.swap.backdated_from_end]
+    draft_ranges = draft.draft.backdated_from_end
     if corrected_topic is not None:
-        for partition, start, end in corrected_topic.swap.backdated:
+        for partition, start, end in corrected_topic.succession.backdated:
             new_start = translate(new_topic, corrected_topic, partition, start).offset
             new_end = translate(new_topic, corrected_topic, partition, end).end
             offset_ranges.append(BackdatedRange(partition, new_start, new_end))
-        if draft.swap.backdated_if_carried:
-            read_end_offsets = [CopiedPartition(*entry).end for entry in draft.swap.copied]
+        if draft.draft.backdated_if_carried:
+            read_end_offsets = [copy.end for copy in draft.draft.copied]
             carried_partitions = {
                 bounds.partition for bounds in corrected_offsets if bounds.end > read_end_offsets[bounds.partition]
             }
@@ -66,8 +64,7 @@ def after_swap(
         offset_ranges.append(BackdatedRange(draft_range.partition, end + draft_range.start, end + draft_range.end))
     if not offset_ranges:
         return new_topic
-    state = new_topic.swap._replace(backdated=[list(bounds) for bounds in _normalise_ranges(offset_ranges, offsets)])
-    return replace(new_topic, config=new_topic.config | {SWAP: state.to_stored_fields()})
+    return new_topic.with_succession(new_topic.succession._replace(backdated=_normalise_ranges(offset_ranges, offsets)))
 
 
 def _normalise_ranges(

@@ -17,16 +17,14 @@ from jjq.base.checks import counted, short_repr
 from jjq.catalog import continuations, versions
 from jjq.catalog.removal_times import record_removal
 from jjq.catalog.rows import Driver, Statements
-from jjq.config import has_bases
 from jjq.engine.swaps import draft_bitmaps, overwrites
 from jjq.engine.swaps.drafts import OpenTopic, fill
 from jjq.engine.swaps.swap_state import SwapState, check_state
 from jjq.engine.write import objects, staging
 from jjq.errors import CommitConflict, Hint, InvalidArgument, TopicInUse
-from jjq.format import kafka_routing
 from jjq.format.key_sets import KEY, KeySet
-from jjq.history.continuation import Continuation, CopiedPartition, first_of_series, lowest_intact_offsets
-from jjq.model import SWAP, PartitionOffsets, Slice, StagedFile, TopicOffsets, TopicRow, visible_name
+from jjq.history.continuation import Continuation, first_of_series, lowest_intact_offsets
+from jjq.model import PartitionOffsets, Slice, StagedFile, TopicOffsets, TopicRow, visible_name
 from jjq.plans.losses import is_compacted
 from jjq.plans.preconditions import Precondition, may_expire
 from jjq.scans.history import emptied_at, numbered_from
@@ -62,7 +60,7 @@ class Handover:
         self.draft = draft
         self._new_rows = new_rows
         self._name = visible_name(draft.name)
-        self._copies = [CopiedPartition(*entry) for entry in draft.swap.copied]
+        self._copies = draft.draft.copied
         if expected_offsets is None or len(expected_offsets.partitions) != len(self._copies):
             raise InvalidArgument(f"the correction of topic {self._name!r} needs the offsets at which it was read")
         self._expected_offsets = expected_offsets
@@ -114,7 +112,7 @@ class Handover:
 
         Unless the correction is strict, plain appends and retention do not count as changes.
         """
-        state = self.draft.swap
+        state = self.draft.draft
         current_state = SwapState.of(old_topic, offsets)
         may_have_expired = current_state.start_sum != state.removed and may_expire(old_topic) and not state.is_strict
         if may_have_expired and not overwrites.was_trimmed(reads, old_topic.id, state.removed or 0):
@@ -255,18 +253,17 @@ class Handover:
         record_removal(tx, new_topic.id, 0)  # no earlier state of this topic had lower offsets
         continuations.move_consumers(tx, old_topic, new_topic, self._copies)
         offsets = versions.closed_offsets(tx, new_topic.id)
-        state = new_topic.swap._replace(
-            continues=self._build_continuation(old_topic, offsets)._asdict(),
-            changed_block_count=self.draft.swap.changed_block_count,
+        succession = new_topic.succession._replace(
+            continuation=self._build_continuation(old_topic, offsets),
+            changed_block_count=self.draft.succession.changed_block_count,
         )
-        config = new_topic.config | kafka_routing.inherited_entries(old_topic) | {SWAP: state.to_stored_fields()}
-        new_topic = replace(new_topic, config=config)
+        new_topic = new_topic.with_succession(succession)
         continuations.move_writers(tx, old_topic, new_topic)
         return new_topic, offsets
 
     def _build_continuation(self, old_topic: TopicRow, offsets: Sequence[PartitionOffsets]) -> Continuation:
         """Describes how the positions of `old_topic`, and of the topics before it, map to those of the draft."""
-        last_correction = old_topic.swap.continuation
+        last_correction = old_topic.continuation
         floors = [copy.floor for copy in self._copies]
         # `kept` is 0 after a replacement or rename, and after a correction that an earlier release renumbered.
         continued_correction = last_correction if last_correction and last_correction.kept else None
@@ -294,7 +291,7 @@ class Handover:
         ).following(last_correction)
 
     def _table_start_offsets(self, old_topic: TopicRow) -> Sequence[int]:
-        if has_bases(old_topic.config):
+        if old_topic.has_bases:
             return [emptied_at(old_topic, partition) for partition in range(len(self._old_start_offsets))]
         return self._old_start_offsets
 

@@ -1,7 +1,6 @@
 """Gives the draft of a correction or replacement its start offsets, so that no offset goes back."""
 
 from collections.abc import Iterable, Sequence
-from dataclasses import replace
 
 from jjq.catalog.pipes import PipeCatalog
 from jjq.catalog.rows import Statements
@@ -10,7 +9,8 @@ from jjq.engine.swaps import draft_bitmaps
 from jjq.errors import InvalidArgument, TopicInUse
 from jjq.format.changed_offsets import ChangedBlock
 from jjq.history.continuation import CORRECT, RETENTION_WAITS_US, Continuation, CopiedPartition
-from jjq.model import DRAFT_PREFIX, SWAP, PartitionOffsets, TopicRow, visible_name
+from jjq.history.swap_record import Succession
+from jjq.model import DRAFT_PREFIX, PartitionOffsets, TopicRow, visible_name
 from jjq.plans.preconditions import Precondition
 from jjq.scans.history import initial_start_offsets
 from jjq.storage.context import Context
@@ -44,8 +44,8 @@ def begin_copy(
     def attempt() -> None:
         with context.storage.topics.lock(draft_id) as lock:
             draft = context.topic_row(draft_id)
-            state = draft.swap
-            if state.mode != CORRECT or not state.replaces or state.copied not in ((), list(map(list, copies))):
+            record = draft.draft
+            if record.mode != CORRECT or not record.replaces or record.copied not in ((), list(copies)):
                 raise InvalidArgument(f"topic {draft.name!r} is not the new draft of a correction")
             if len(copies) != draft.partitions:
                 raise Precondition.SAME_DEFINITION.conflict(visible_name(draft.name))
@@ -54,16 +54,11 @@ def begin_copy(
             if len(blocks) > (block_count or 0):
                 raise InvalidArgument(f"block_count is {block_count}, but the request has {len(blocks)} blocks")
             _set_start_offsets(context, draft_id, [copy.end - copy.rows for copy in copies])
-            state = state._replace(
-                copied=copies,
-                is_strict=is_strict,
-                removed=state.removed if removed is None else removed,
-                changed_block_count=block_count,
+            record = record._replace(
+                copied=copies, is_strict=is_strict, removed=record.removed if removed is None else removed
             )
-            lock.save(
-                replace(draft, config=draft.config | {SWAP: state.to_stored_fields()}),
-                also=lambda tx: draft_bitmaps.add(tx, draft, blocks),
-            )
+            row = draft.with_draft(record).with_succession(draft.succession._replace(changed_block_count=block_count))
+            lock.save(row, also=lambda tx: draft_bitmaps.add(tx, draft, blocks))
 
     context.catalog.retry(attempt)
 
@@ -71,8 +66,7 @@ def begin_copy(
 def start_at(context: Context, draft: TopicRow, end_offsets: Sequence[int]) -> TopicRow:
     """Makes the new draft of a replacement start at the `used_end_offsets` of the topic that it replaces."""
     start_offsets = [end_offsets[p] if p < len(end_offsets) else 0 for p in range(draft.partitions)]
-    state = draft.swap._replace(continues=Continuation.starting_at(start_offsets)._asdict())
-    row = replace(draft, config=draft.config | {SWAP: state.to_stored_fields()})
+    row = draft.with_succession(Succession(Continuation.starting_at(start_offsets)))
 
     def attempt() -> None:
         with context.storage.topics.lock(draft.id) as lock:
@@ -88,7 +82,7 @@ def used_end_offsets(old_topic: TopicRow, offsets: Sequence[PartitionOffsets]) -
 
     The list is empty if the table has never had a record.
     """
-    end_offsets = [*(bounds.end for bounds in offsets), *old_topic.swap.former_ends[len(offsets) :]]
+    end_offsets = [*(bounds.end for bounds in offsets), *old_topic.succession.former_ends[len(offsets) :]]
     return end_offsets if any(end_offsets) else []
 
 
@@ -99,10 +93,10 @@ def reuses_offsets(draft: TopicRow, end_offsets: Sequence[int]) -> bool:
 
 def with_former_end_offsets(tx: Statements, old_topic: TopicRow, new_topic: TopicRow) -> TopicRow:
     """Remembers the end offsets of the partitions that a replacement lacks, for a later one that has them again."""
-    if max(old_topic.partitions, len(old_topic.swap.former_ends)) <= new_topic.partitions:
+    if max(old_topic.partitions, len(old_topic.succession.former_ends)) <= new_topic.partitions:
         return new_topic
-    state = new_topic.swap._replace(former_ends=used_end_offsets(old_topic, closed_offsets(tx, old_topic.id)))
-    return replace(new_topic, config=new_topic.config | {SWAP: state.to_stored_fields()})
+    former_ends = used_end_offsets(old_topic, closed_offsets(tx, old_topic.id))
+    return new_topic.with_succession(new_topic.succession._replace(former_ends=former_ends))
 
 
 def _set_start_offsets(context: Context, draft_id: str, start_offsets: Sequence[int]) -> None:
@@ -113,5 +107,5 @@ def _set_start_offsets(context: Context, draft_id: str, start_offsets: Sequence[
 
 def topics_being_corrected(topics: Iterable[TopicRow], now: int) -> set[str]:
     """The names of the topics whose retention waits, so that it removes no segment that a correction is reading."""
-    drafts = (row for row in topics if row.name.startswith(DRAFT_PREFIX) and row.swap.mode == CORRECT)
+    drafts = (row for row in topics if row.name.startswith(DRAFT_PREFIX) and row.draft.mode == CORRECT)
     return {visible_name(row.name) for row in drafts if now - row.created_at < RETENTION_WAITS_US}

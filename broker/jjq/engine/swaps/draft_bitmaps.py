@@ -24,7 +24,7 @@ def add_before_copy(context: Context, draft_id: str, blocks: Sequence[ChangedBlo
             if (row := tx.row("topic_by_id", id=draft_id)) is None:
                 raise context.catalog.deleted_error(draft_id)
             draft = topic_row(row)
-            if draft.swap.mode != CORRECT or not draft.swap.replaces or draft.swap.copied:
+            if draft.draft.mode != CORRECT or not draft.draft.replaces or draft.draft.copied:
                 raise InvalidArgument(f"topic {draft.name!r} is not the new draft of a correction")
             add(tx, draft, blocks)
 
@@ -33,7 +33,7 @@ def add_before_copy(context: Context, draft_id: str, blocks: Sequence[ChangedBlo
 
 def add(tx: Statements, draft: TopicRow, blocks: Sequence[ChangedBlock]) -> None:
     """Adds blocks to the draft of a correction."""
-    old_state = SwapState.seen_by(draft.swap)
+    old_state = SwapState.seen_by(draft.draft)
     assert old_state is not None
     if any(block.range.partition >= draft.partitions for block in blocks):
         raise InvalidArgument(f"a block names a partition that topic {visible_name(draft.name)!r} lacks")
@@ -42,7 +42,7 @@ def add(tx: Statements, draft: TopicRow, blocks: Sequence[ChangedBlock]) -> None
 
 def check(tx: Statements, draft: TopicRow, copies: Sequence[CopiedPartition]) -> None:
     """Raises InvalidArgument if the draft has announced bitmaps, and they are incomplete or disagree with `copies`."""
-    if draft.swap.changed_block_count is None:
+    if draft.succession.changed_block_count is None:
         return
     subject = f"the bitmaps of the correction of topic {visible_name(draft.name)!r}"
     if (ranges := changed_blocks.read_ranges(tx, draft)) is None:

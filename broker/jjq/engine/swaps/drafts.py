@@ -41,7 +41,7 @@ def stage_for_draft(context: Context, draft: TopicRow, files: Sequence[StagedFil
         other_files = [file for file in files if file.topic_id == topic_id]
         if old_topic is None:
             raise Precondition.SAME_TOPIC.conflict(name)
-        is_repeat = bool(draft.swap.copied) and topic_id != old_topic.id
+        is_repeat = bool(draft.draft.copied) and topic_id != old_topic.id
         is_for_draft = other_files[0].topic.startswith(DRAFT_PREFIX) and visible_name(other_files[0].topic) == name
         is_from_earlier_attempt = is_repeat and (is_for_draft or old_topic.continues(topic_id))
         if topic_id != old_topic.id and not is_from_earlier_attempt:
@@ -199,7 +199,7 @@ def _find_copyable_files(
 def _check_unchanged(context: Context, draft: TopicRow) -> None:
     if (old_topic := context.catalog.topic(visible_name(draft.name))) is not None:
         offsets = context.reader(old_topic.id, old_topic.name).source.offsets(range(old_topic.partitions))
-        check_state(old_topic.name, SwapState.seen_by(draft.swap), SwapState.of(old_topic, offsets))
+        check_state(old_topic.name, SwapState.seen_by(draft.draft), SwapState.of(old_topic, offsets))
 
 
 def _copy_statistics(context: Context, reused_files: Sequence[ReusedFile]) -> None:

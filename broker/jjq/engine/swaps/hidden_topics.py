@@ -19,7 +19,7 @@ from jjq.catalog.meta_keys import Meta, Owner, keys_owned_by
 from jjq.catalog.pipes import PipeCatalog
 from jjq.catalog.rows import MAX_OFFSET, topic_row
 from jjq.catalog.transactions import check_committable
-from jjq.config import DAY_US, GRACE_US, TopicConfig, has_bases, replaced_topics_us
+from jjq.config import DAY_US, GRACE_US, replaced_topics_us
 from jjq.engine import topics
 from jjq.errors import TopicDeleted, TopicNotFound
 from jjq.history.continuation import CORRECT
@@ -49,7 +49,7 @@ def earlier_name(row: TopicRow) -> str:
 
 def history_us(current_topic: TopicRow | None) -> int | None:
     """How long a table keeps all its replaced topics, or None if it keeps only three."""
-    return None if current_topic is None else replaced_topics_us(TopicConfig.from_dict(current_topic.config))
+    return None if current_topic is None else replaced_topics_us(current_topic.settings)
 
 
 def kept_us(current_topic: TopicRow | None) -> int:
@@ -154,7 +154,7 @@ def describe(context: Context, name: str) -> dict[str, Any]:
             "records": records,
             "bytes": size,
         }
-        if has_bases(row.config) and (bases := context.catalog.snapshots.base_snapshots(row.id)):
+        if row.has_bases and (bases := context.catalog.snapshots.base_snapshots(row.id)):
             report["base_rows"] = sum(base.rows for base in bases)
             report["base_bytes"] = sum(base.length for base in bases)
         if row.name == replaced_name(name):
@@ -275,8 +275,8 @@ def _is_needed_by_a_load(context: Context, row: TopicRow) -> bool:
     if context.now_us() - _hidden_at(row) >= RETAINED_US:  # the load has probably been killed
         return False
     hidden_topics = _find_newest_hidden(context, visible_name(row.name), 0)
-    drafts = [draft for draft, _, _ in hidden_topics if draft.swap.mode in (CORRECT, HOLD)]
-    periods = row.swap.current_during
+    drafts = [draft for draft, _, _ in hidden_topics if draft.draft.mode in (CORRECT, HOLD)]
+    periods = row.tenure.current_during
     return any(start <= draft.created_at < end + _PLANNING_US for draft in drafts for start, end in periods)
 
 
@@ -297,17 +297,17 @@ def _find_surplus_topics(context: Context, name: str, now: int) -> list[TopicRow
     usable_topics.sort(key=_time_as_current_us, reverse=True)
     if len(usable_topics) > _MAX_EARLIER_TOPICS:
         possible_copies = [*rows, *filter(None, [context.catalog.topic(name)])]
-        usable_topics.sort(key=lambda row: any(other.swap.reverted_topic(row.id) for other in possible_copies))
+        usable_topics.sort(key=lambda row: any(other.revert.reverted_topic(row.id) for other in possible_copies))
     retained_topics = usable_topics[:_MAX_EARLIER_TOPICS]
     return [row for row in earlier_topics if row not in retained_topics]
 
 
 def _time_as_current_us(row: TopicRow) -> int:
-    return sum(end - start for start, end in row.swap.current_during)
+    return sum(end - start for start, end in row.tenure.current_during)
 
 
 def _hidden_at(row: TopicRow) -> int:
-    return row.swap.swapped_at or row.named_at
+    return row.tenure.swapped_at or row.named_at
 
 
 def erase(context: Context, name: str, should_erase: Callable[[TopicRow], object] = bool) -> bool:
@@ -364,7 +364,7 @@ def erase_after_rename(context: Context, old_name: str, renamed_topic: TopicRow)
     def is_left_behind(row: TopicRow) -> bool:
         if is_replaced(row.name):
             return row.table_id == renamed_topic.table_id and row.named_at < renamed_topic.named_at
-        return bool(row.swap.replaces) and row.created_at <= renamed_topic.named_at
+        return bool(row.draft.replaces) and row.created_at <= renamed_topic.named_at
 
     erase(context, old_name, is_left_behind)
 
@@ -383,7 +383,7 @@ def reap(context: Context, row: TopicRow, current_topic: TopicRow | None, now: i
         is_due = (
             now - row.created_at > STAGED_US
             and now - context.storage.topics.modified_us(row.id) > STAGED_US
-            and not any(pipe.id in row.swap.pipes for pipe in PipeCatalog(context.catalog.driver).all())
+            and not any(pipe.id in row.draft.pipes for pipe in PipeCatalog(context.catalog.driver).all())
         )
     if is_due:
         topics.delete(context, row)

@@ -2,7 +2,6 @@
 
 import json
 from collections.abc import Sequence
-from dataclasses import replace
 
 from jjq.access.read_point import last_emptied
 from jjq.catalog import feed_versions
@@ -10,8 +9,8 @@ from jjq.catalog.removal_times import record_removal
 from jjq.catalog.rows import MAX_OFFSET, Statements
 from jjq.catalog.snapshot_rows import snapshot_rows
 from jjq.history.reverted_topics import RevertedTopic
-from jjq.history.swap_record import SwapRecord
-from jjq.model import SWAP, PartitionOffsets, TopicRow
+from jjq.history.swap_record import CorrectedCopy, RevertRecord
+from jjq.model import PartitionOffsets, TopicRow
 from jjq.scans.history import initial_start_offsets, table_start_offsets, visible_from
 
 # A topic that is reverted again and again is a copy of a copy. Its settings describe its latest originals, as many as
@@ -26,10 +25,10 @@ def inherit(
     source_offsets: Sequence[PartitionOffsets],
     copy: TopicRow,
     copy_offsets: Sequence[PartitionOffsets],
-) -> SwapRecord:
+) -> TopicRow:
     """Copies the commit times and feed versions of the reverted topic `source` to its `copy`.
 
-    Returns the copy's `SwapRecord`, which says for which past times the copy can answer reads.
+    Returns the copy's row, which then says for which past times the copy can answer reads.
     """
     base_snapshots = [
         snapshot for snapshot, is_usable in snapshot_rows(tx, source.id) if is_usable and snapshot.is_base
@@ -49,17 +48,15 @@ def inherit(
     _copy_feed_versions(tx, source, reverted_topic, copy)
     tx.run("drop_removal_time", topic_id=copy.id)
     record_removal(tx, copy.id, _last_removal_time(tx, reverted_topic, copy.named_at))
-    ancestors = _list_reverted_topics(source, reverted_topic)
-    record = copy.swap._replace(
-        base_until=source.swap.base_until, copy_of=[ancestor._asdict() for ancestor in ancestors]
-    )
+    record = RevertRecord(_list_reverted_topics(source, reverted_topic), source.revert.base_until)
+    tenure = copy.tenure
     visible_at = visible_from(source)
-    periods = [[max(start, visible_at), end] for start, end in source.swap.current_during if visible_at < end]
+    periods = [[max(start, visible_at), end] for start, end in source.tenure.current_during if visible_at < end]
     if periods:
-        record = record._replace(
-            current_during=periods, history_from=periods[0][0], copies_first_topic=not source.swap.has_predecessor
+        tenure = tenure._replace(
+            current_during=periods, history_from=periods[0][0], copies_first_topic=not source.tenure.has_predecessor
         )
-    return record
+    return copy.with_state(copy.state._replace(tenure=tenure, revert=record))
 
 
 def after_correction(old_topic: TopicRow, new_topic: TopicRow) -> TopicRow:
@@ -67,10 +64,9 @@ def after_correction(old_topic: TopicRow, new_topic: TopicRow) -> TopicRow:
 
     They stay out of `copy_of`, whose readers need all of an original's records, unchanged.
     """
-    originals = old_topic.swap.copy_of[-_MIN_ORIGINALS:]
-    corrected_copy = [old_topic.id, originals] if originals else old_topic.swap.corrected_copy
-    record = new_topic.swap._replace(corrected_copy=corrected_copy)
-    return replace(new_topic, config=new_topic.config | {SWAP: record.to_stored_fields()})
+    originals = old_topic.revert.copy_of[-_MIN_ORIGINALS:]
+    corrected_copy = CorrectedCopy(old_topic.id, originals) if originals else old_topic.revert.corrected_copy
+    return new_topic.with_state(new_topic.state._replace(revert=RevertRecord(corrected_copy=corrected_copy)))
 
 
 def _list_reverted_topics(source: TopicRow, reverted_topic: RevertedTopic) -> list[RevertedTopic]:
@@ -78,8 +74,8 @@ def _list_reverted_topics(source: TopicRow, reverted_topic: RevertedTopic) -> li
     if reverted_topic.removed > sum(initial_start_offsets(source)):
         return [reverted_topic]
     ancestors = []
-    for stored_fields in source.swap.copy_of:
-        ancestor = RevertedTopic.load(stored_fields).for_next_copy(reverted_topic)
+    for original in source.revert.copy_of:
+        ancestor = original.for_next_copy(reverted_topic)
         if ancestor is not None and reverted_topic.emptied_at in (0, ancestor.emptied_at):
             ancestors.append(ancestor)
     max_count = max(_MIN_ORIGINALS, _MAX_ORIGINALS_BYTES // len(json.dumps(reverted_topic._asdict())))

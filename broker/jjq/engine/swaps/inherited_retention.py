@@ -1,14 +1,11 @@
 """Keeps a correction or revert from making records expire sooner."""
 
-import math
-from dataclasses import replace
-
 from jjq.catalog.rows import Statements
-from jjq.config import TopicConfig, replaced_topics_us
-from jjq.engine.early_closes import CLOSED_EARLY, WEIGHTS, weighting_of
+from jjq.config import replaced_topics_us
+from jjq.engine.early_closes import weighting_of
+from jjq.engine.swaps.inherited_settings import raised_limits
 from jjq.history.versions import Change
 from jjq.model import DRAFT_PREFIX, Segment, TopicRow, is_hidden, is_replaced, visible_name
-from jjq.plans.restoring import RETENTION_LIMITS
 from jjq.storage.retention import inherit_weighting
 
 
@@ -17,7 +14,7 @@ def after_swap(tx: Statements, old_topic: TopicRow, new_topic: TopicRow, change:
 
     `new_topic` replaces or copies `old_topic`. Both must be locked, with their active segments closed.
     """
-    config = TopicConfig.from_dict(new_topic.config)
+    config = new_topic.settings
     is_copy = change is not None and (change.removed is not None or change.operation in ("restore", "revert"))
     if not is_copy or not (config.retention_segments or config.retention_bytes):
         return new_topic
@@ -34,7 +31,7 @@ def after_swap(tx: Statements, old_topic: TopicRow, new_topic: TopicRow, change:
         )
         early_end_offsets += [[partition, end] for end in sorted(new_weighting.closed_early)]
         weights += [[partition, *weight] for weight in new_weighting.weights]
-    return replace(new_topic, config=new_topic.config | {CLOSED_EARLY: early_end_offsets, WEIGHTS: weights})
+    return new_topic.with_state(new_topic.state._replace(closed_early=early_end_offsets, retention_weights=weights))
 
 
 def _read_closed_segments(tx: Statements, topic: TopicRow) -> dict[int, list[Segment]]:
@@ -42,21 +39,6 @@ def _read_closed_segments(tx: Statements, topic: TopicRow) -> dict[int, list[Seg
     for partition, *row in tx.rows("closed_segments", topic_id=topic.id):
         segments_by_partition.setdefault(partition, []).append(Segment(*row))
     return segments_by_partition
-
-
-def raised_limits(current_topic: TopicRow, replaced_topic: TopicRow) -> dict[str, int | None]:
-    """The limits that only `alter_topic` has raised or removed since the replacement. A revert keeps them."""
-    return {
-        name: current_topic.config.get(name)
-        for name in RETENTION_LIMITS
-        if (current_topic.config.get(name) or math.inf) > (replaced_topic.config.get(name) or math.inf)
-        and not current_topic.swap.has_changed(name, _replaced_at(replaced_topic))
-    }
-
-
-def _replaced_at(topic: TopicRow) -> int:
-    periods = topic.swap.current_during
-    return periods[-1][1] if periods else 0
 
 
 def select_expiring_topics(topics: list[TopicRow]) -> list[TopicRow]:
@@ -67,15 +49,13 @@ def select_expiring_topics(topics: list[TopicRow]) -> list[TopicRow]:
     """
     current_topics = {topic.table_id: topic for topic in topics if not is_hidden(topic.name)}
     names_with_history = {
-        topic.name
-        for topic in current_topics.values()
-        if replaced_topics_us(TopicConfig.from_dict(topic.config)) is not None
+        topic.name for topic in current_topics.values() if replaced_topics_us(topic.settings) is not None
     }
 
     def is_exempt(topic: TopicRow) -> bool:
         if topic.name.startswith(DRAFT_PREFIX):
             # A rebuilt table may be copied, which would forget its missing keys and the deletes in its base.
-            return bool(topic.swap.replaces and (topic.config.get("key") or not topic.swap.pipes))
+            return bool(topic.draft.replaces and (topic.settings.key or not topic.draft.pipes))
         if not is_replaced(topic.name):
             return False
         if visible_name(topic.name) in names_with_history:

@@ -79,11 +79,11 @@ def last_load(context: Context, topic: TopicRow, since: int) -> LastLoad | None:
     """
     driver = context.catalog.driver
     legacy_load = None
-    since = max(since, topic.swap.swapped_at)
+    since = max(since, topic.tenure.swapped_at)
     # Release 0.7.0 recorded the load in this entry instead of in a table version.
     if text := context.catalog.meta(Meta.LAST_LOAD.key(topic.id)):
         point, rows, loaded_at, swapped_at = json.loads(text)
-        if loaded_at >= since and swapped_at == topic.swap.swapped_at:
+        if loaded_at >= since and swapped_at == topic.tenure.swapped_at:
             legacy_load = LastLoad(ReadPoint.from_json(point), rows)
             since = loaded_at
     [(version_number,)] = driver.rows("last_load", origin=topic.table_id, topic_id=topic.id, since=since)

@@ -9,7 +9,7 @@ def drop_outdated(tx: Statements, corrected_topic: TopicRow, original: TopicRow,
 
     A new pipe would repeat rows from that position. Without one, it is refused unless its target is empty or has a key.
     """
-    correction = corrected_topic.swap.continuation
+    correction = corrected_topic.continuation
     if correction is None or correction.distance(original.id) is None:
         return
     original_offsets = _read_offsets(tx, original.id)

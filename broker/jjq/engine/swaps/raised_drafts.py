@@ -24,7 +24,7 @@ def starts_too_low(context: Context, open_topic: OpenTopic, draft: TopicRow) -> 
     if old_topic is None:
         return False
     offsets = open_topic(context, old_topic).offsets()
-    is_unchanged = SwapState.seen_by(draft.swap) == SwapState.of(old_topic, offsets)
+    is_unchanged = SwapState.seen_by(draft.draft) == SwapState.of(old_topic, offsets)
     return is_unchanged and reuses_offsets(draft, used_end_offsets(old_topic, offsets))
 
 
@@ -40,7 +40,7 @@ def raise_offsets(
     end_offsets = used_end_offsets(old_topic, open_topic(context, old_topic).offsets()) if old_topic else []
     if not reuses_offsets(draft, end_offsets):
         return draft
-    state = draft.swap._replace(pipes=())  # so that maintenance removes the copy after a crash
+    state = draft.draft._replace(pipes=())  # so that maintenance removes the copy after a crash
     min_offsets = [end + gap for end in end_offsets]
     try:
         copy = cleanup.enter_context(shifted_copy(context, open_topic, context.topic_row(draft.id), state, min_offsets))

@@ -22,7 +22,7 @@ def find_ids(context: Context, topic: TopicRow, by: ReplacedBy, value: str | int
     elif by == "id" and isinstance(value, str):
         rows = _find_by_id_prefix(context, topic, value)
     elif by == "original" and isinstance(value, str):
-        rows = [row for row in list_newest_first(context, topic) if row.swap.reverted_topic(value)]
+        rows = [row for row in list_newest_first(context, topic) if row.revert.reverted_topic(value)]
     else:
         raise InvalidArgument(
             f"a replaced topic is found by id, time or original, not by {short_repr(by)} {short_repr(value)}"
@@ -43,7 +43,7 @@ def find_by_ids(context: Context, topic_ids: Collection[str], *, with_retired: b
 def list_newest_first(context: Context, topic: TopicRow) -> list[TopicRow]:
     """Returns all replaced topics of a table. It is one query, but its size grows with their number."""
     rows = hidden_topics.find_replaced(context, visible_name(topic.name))
-    return sorted(rows, key=lambda row: row.swap.swapped_at or row.named_at, reverse=True)
+    return sorted(rows, key=lambda row: row.tenure.swapped_at or row.named_at, reverse=True)
 
 
 def _find_replaced(context: Context, topic: TopicRow, topic_ids: Collection[str]) -> list[TopicRow]:
@@ -62,12 +62,12 @@ def _find_by_time(context: Context, topic: TopicRow, time_us: int) -> list[Topic
     """Returns the one topic that had the table's rows at a time, which may be `topic` itself, or none."""
     id_rows = context.catalog.driver.rows("topic_id_at_time", origin=topic.table_id, time_us=time_us)
     for row in _find_replaced(context, topic, [topic_id for (topic_id,) in id_rows]):
-        if row.swap.was_current(time_us):
+        if row.tenure.was_current(time_us):
             return [row]
     # The version of that time is no longer listed, or its topic is gone. A revert's copy may still have its rows.
     replaced_topics = list_newest_first(context, topic)
     for row in replaced_topics:
-        if row.swap.was_current(time_us):
+        if row.tenure.was_current(time_us):
             return [row]
-    possible_topics = [row for row in (topic, *replaced_topics) if row.swap.may_have_been_current(time_us)]
-    return [max(possible_topics, key=lambda row: row.swap.history_from)] if possible_topics else []
+    possible_topics = [row for row in (topic, *replaced_topics) if row.tenure.may_have_been_current(time_us)]
+    return [max(possible_topics, key=lambda row: row.tenure.history_from)] if possible_topics else []

@@ -1,13 +1,12 @@
 """A revert copies the replaced topic. The copy takes over what refers to that *reverted topic*."""
 
 from collections.abc import Sequence
-from dataclasses import replace
 
 from jjq.catalog.pipes import PipeProgress, copy_positions
 from jjq.catalog.rows import Statements
 from jjq.catalog.versions import closed_offsets
 from jjq.engine.swaps import inherited_past
-from jjq.model import SWAP, PartitionOffsets, TopicRow
+from jjq.model import PartitionOffsets, TopicRow
 
 _MAX_REVERTED_TOPICS = 64
 
@@ -26,13 +25,13 @@ def take_over(
 
     copy_positions(tx, reverted_topic.id, copy.id, move_progress)
     tx.run("copy_topic_meta", old=reverted_topic.id, new=copy.id)
-    continuation = copy.swap.continuation
+    continuation = copy.continuation
     assert continuation is not None
-    original_ids = [*reverted_topic.swap.reverted_topic_ids, *reverted_topic.earlier_ids, reverted_topic.id]
+    original_ids = [*reverted_topic.succession.reverted_topic_ids, *reverted_topic.earlier_ids, reverted_topic.id]
     continuation = continuation._replace(originals=original_ids[-_MAX_REVERTED_TOPICS:])
     if tx.row("has_route_from", topic_id=reverted_topic.id):
         continuation = continuation._replace(piped_floors=[bounds.end for bounds in reverted_offsets])
     origin = reverted_topic.table_id if copy.table_id == copy.id else copy.table_id  # no topic had the name
-    record = inherited_past.inherit(tx, reverted_topic, reverted_offsets, copy, offsets)
-    record = record._replace(origin=origin, continues=continuation._asdict())
-    return replace(copy, config=copy.config | {SWAP: record.to_stored_fields()})
+    copy = inherited_past.inherit(tx, reverted_topic, reverted_offsets, copy, offsets)
+    copy = copy.with_tenure(copy.tenure._replace(origin=origin))
+    return copy.with_succession(copy.succession._replace(continuation=continuation))

@@ -1,22 +1,21 @@
 """Undoes a topic's last replacement or load, by swapping in a copy of the earlier topic that follows the present end."""
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
 
 from jjq.catalog import versions
 from jjq.catalog.rows import Statements, topic_row
-from jjq.config import DAY_US, TopicConfig, replaced_topics_us
+from jjq.config import DAY_US, replaced_topics_us
 from jjq.engine.swaps import swap
 from jjq.engine.swaps.correction_drafts import reuses_offsets, used_end_offsets
 from jjq.engine.swaps.drafts import OpenTopic
-from jjq.engine.swaps.inherited_retention import raised_limits
+from jjq.engine.swaps.inherited_settings import settings_after_revert
 from jjq.engine.swaps.overwrites import LastLoad, last_load
 from jjq.engine.swaps.renamed_rows import COPY_OF_REPLACED, VersionLabel, sum_end_offsets
 from jjq.engine.swaps.shifted_copies import SourceChanged, shifted_copy
 from jjq.engine.swaps.swap_state import SwapState, check_state
 from jjq.engine.swaps.topic_users import check_unused
 from jjq.errors import CommitConflict, Hint, TopicNotFound
-from jjq.history.swap_record import SwapRecord
+from jjq.history.swap_record import DraftRecord
 from jjq.history.versions import Change
 from jjq.model import PartitionOffsets, TopicRow, replaced_name
 from jjq.plans.preconditions import Precondition, check_may_change
@@ -45,7 +44,7 @@ def revert(
     load = None
     hint = None
     if current_topic is not None:
-        config = TopicConfig.from_dict(current_topic.config)
+        config = current_topic.settings
         period_us = max(
             DAY_US, replaced_topics_us(config) or 0
         )  # a load has no replaced topic that could expire sooner
@@ -124,13 +123,13 @@ class _Revert:
             change = Change("revert", sum_end_offsets(offsets) - sum(end_offsets.values()))
             if not change.removed:
                 return source
-        state = SwapRecord(mode="overwrite")
+        state = DraftRecord(mode="overwrite")
         min_offsets = list[int]()
         if current_topic is not None:
             check_unused(context, self._name)
             state = SwapState.of(current_topic, offsets).added_to(state)
             min_offsets = [end + gap for end in used_end_offsets(current_topic, offsets)]
-            source = replace(source, config=source.config | raised_limits(current_topic, source))
+            source = source.with_settings(settings_after_revert(current_topic, source))
         source_state = SwapState.of(self._source, offsets if self._load else self._read_offsets(source))
         with (
             shifted_copy(context, self._open_topic, source, state, min_offsets, end_offsets) as draft,
@@ -158,7 +157,7 @@ class _Revert:
         """
         current_topic, offsets = _find_locked(tx, self._name)
         current_state = SwapState.of(current_topic, offsets) if current_topic else None
-        expected_state = SwapState.seen_by(draft.swap)
+        expected_state = SwapState.seen_by(draft.draft)
         if expected_state is not None:
             start_sum = expected_state.start_sum if self._load else None
             expected_state = expected_state._replace(end_sum=None, start_sum=start_sum)
@@ -174,7 +173,7 @@ class _Revert:
     def _check_no_new_records(self, offsets: Sequence[PartitionOffsets]) -> None:
         if self._force or self._current_topic is None:
             return
-        max_end_sum = self._current_topic.swap.written
+        max_end_sum = self._current_topic.tenure.written
         if self._load is not None:
             max_end_sum = sum(self._load.point_before.ends.values()) + self._load.rows
         if sum_end_offsets(offsets) > max_end_sum:

@@ -8,32 +8,27 @@ import contextlib
 import uuid
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import pyarrow as pa
 
 from jjq.base.background import map_concurrently
 from jjq.catalog.rows import Statements, add_segments, update_partition
 from jjq.columns import compute as pc
-from jjq.config import EMPTIED, TopicConfig
 from jjq.engine import topics
-from jjq.engine.early_closes import CLOSED_EARLY, WEIGHTS
 from jjq.engine.swaps.drafts import OpenTopic, fill
 from jjq.engine.swaps.hidden_topics import draft_name
 from jjq.errors import DamagedSegment, DataLoss, JjqError
 from jjq.history.continuation import Continuation, lowest_intact_offsets
-from jjq.history.reverted_topics import ORIGINAL_STARTS
-from jjq.history.swap_record import BackdatedRange, SwapRecord
-from jjq.history.versions import EARLIER_USE, FORMER_NAMES
-from jjq.model import SWAP, Segment, TableSnapshot, TopicRow, visible_name
-from jjq.scans.history import initial_start_offsets
+from jjq.history.swap_record import BackdatedRange, DraftRecord, Succession
+from jjq.history.topic_state import StoredState, restored
+from jjq.model import Segment, TableSnapshot, TopicRow, visible_name
+from jjq.scans.history import original_start_offsets
 from jjq.storage import snapshot_writer
 from jjq.storage.context import Context
 from jjq.storage.contracts import OffsetRange
 from jjq.storage.reader import LOST
 
-# The swap sets these entries of the stored settings.
-_ENTRIES_OF_SWAP = (SWAP, CLOSED_EARLY, WEIGHTS, FORMER_NAMES, EARLIER_USE)
 _UPLOAD_BYTES = 128 << 20  # of the bases that wait in the temporary directory
 
 
@@ -59,18 +54,18 @@ def shifted_copy(
     context: Context,
     open_topic: OpenTopic,
     source: TopicRow,
-    state: SwapRecord,
+    record: DraftRecord,
     min_offsets: Sequence[int],
     end_offsets: Mapping[int, int] | None = None,
 ) -> Iterator[TopicRow]:
-    """Yields a draft with this `state` that is a copy of `source`, and deletes it if the copy or the block fails.
+    """Yields a draft with this `record` that is a copy of `source`, and deletes it if the copy or the block fails.
 
     Each partition begins at its entry in `min_offsets`, or at the source's end if that is higher. With `end_offsets`,
     the source's later records are left out. Raises SourceChanged, or DamagedSegment for a file that must be rewritten.
     """
     context.check_open(write=True)
     plans = _plan_partitions(context, source, min_offsets, end_offsets or {})
-    draft = _create_draft(context, source, state, plans)
+    draft = _create_draft(context, source, record, plans)
     try:
         _set_start_offsets_and_schemas(context, source, draft, plans)
         _copy_bases(context, source, draft, plans)
@@ -102,42 +97,46 @@ def _plan_partitions(
     return plans
 
 
-def _create_draft(context: Context, source: TopicRow, state: SwapRecord, plans: Sequence[_PartitionPlan]) -> TopicRow:
+def _create_draft(context: Context, source: TopicRow, record: DraftRecord, plans: Sequence[_PartitionPlan]) -> TopicRow:
     continuation = Continuation.starting_at([plan.table_start + plan.shift for plan in plans])
-    if not source.swap.mode:  # no reader has had a position in a draft
+    if not source.draft.mode:  # no reader has had a position in a draft
         table_starts = [plan.table_start for plan in plans]
-        continuation = continuation._replace(lowest=lowest_intact_offsets(table_starts, source.swap.continuation))
-    state = state._replace(continues=continuation._asdict(), backdated_from_end=_backdated_from_end(source, plans))
-    config = _shift_entries(source, plans) | {SWAP: state.to_stored_fields()}
+        continuation = continuation._replace(lowest=lowest_intact_offsets(table_starts, source.continuation))
+    state = _shifted_state(source, plans)._replace(
+        succession=Succession(continuation),
+        draft=record._replace(backdated_from_end=_backdated_from_end(source, plans)),
+    )
+    stored = source.stored.with_state(state)
     while True:
         name = draft_name(visible_name(source.name))
-        draft = replace(source, id=uuid.uuid4().hex, name=name, config=config, created_at=context.now_us())
+        draft = replace(source, id=uuid.uuid4().hex, name=name, stored=stored, created_at=context.now_us())
         if context.storage.topics.create(draft):
             return draft
 
 
-def _shift_entries(source: TopicRow, plans: Sequence[_PartitionPlan]) -> dict[str, Any]:
-    """Returns the source's stored settings, with the entries beside them converted to the copy's offsets."""
+def _shifted_state(source: TopicRow, plans: Sequence[_PartitionPlan]) -> StoredState:
+    """Returns the entries that the copy takes from its source, converted to the copy's offsets."""
 
     def shifted(offsets: Sequence[int]) -> list[int]:
         offsets_by_partition = dict(enumerate(offsets))  # they lack the partitions that were added later
         return [offsets_by_partition.get(partition, 0) + plan.shift for partition, plan in enumerate(plans)]
 
-    config = {name: value for name, value in source.config.items() if name not in _ENTRIES_OF_SWAP}
-    original_starts = shifted(config.pop(ORIGINAL_STARTS, initial_start_offsets(source)))
+    state = restored(source.state)
+    original_starts = shifted(original_start_offsets(source))
     if original_starts != shifted([plan.table_start for plan in plans]):
-        config[ORIGINAL_STARTS] = original_starts
-    if emptying := config.get(EMPTIED):
-        config[EMPTIED] = emptying | {"offsets": shifted(emptying["offsets"])}
-    if erased_key_ends := config.get("redacted", {}).get("keys_end"):
-        shifted_ends = {partition: end + plans[int(partition)].shift for partition, end in erased_key_ends.items()}
-        config["redacted"] = config["redacted"] | {"keys_end": shifted_ends}
-    return config
+        state = state._replace(original_starts=original_starts)
+    if emptying := source.state.emptied:
+        state = state._replace(emptied=emptying._replace(offsets=shifted(emptying.offsets)))
+    redaction = source.state.redacted
+    keys_end = {partition: end + plans[partition].shift for partition, end in redaction.keys_end.items()}
+    return state._replace(
+        redacted=redaction._replace(keys_end=keys_end), predecessor_redacted_at=source.state.predecessor_redacted_at
+    )
 
 
 def _backdated_from_end(source: TopicRow, plans: Sequence[_PartitionPlan]) -> list[BackdatedRange]:
     offset_ranges = []
-    for partition, start, end in source.swap.backdated:
+    for partition, start, end in source.succession.backdated:
         copied_end = plans[partition].end
         if start < copied_end:
             offset_ranges.append(BackdatedRange(partition, start - copied_end, min(end - copied_end, 0)))
@@ -167,7 +166,7 @@ def _set_start_offsets_and_schemas(
 
 
 def _copy_bases(context: Context, source: TopicRow, draft: TopicRow, plans: Sequence[_PartitionPlan]) -> None:
-    config = TopicConfig.from_dict(draft.config)
+    config = draft.settings
 
     def write(base_snapshot: TableSnapshot) -> TableSnapshot:
         shift = plans[base_snapshot.partition].shift

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from jjq.catalog.rows import Statements
 from jjq.history.epochs import epoch_s
-from jjq.model import SWAP, PartitionOffsets, TopicRow
+from jjq.model import PartitionOffsets, TopicRow
 
 
 def begin(
@@ -24,7 +24,5 @@ def begin(
     new_lineage = max(lineage + 1, issued_s, now_s - 1)
     tx.run("add_topic_lineage", topic_id=new_topic.id, number=new_lineage)
     tx.run("set_topic_lineage", topic_id=new_topic.id, number=new_lineage)
-    config = new_topic.config | {
-        SWAP: new_topic.swap._replace(first_epoch_s=epoch_s(new_topic.created_at, new_lineage)).to_stored_fields()
-    }
-    return replace(new_topic, config=config), [replace(bounds, lineage=new_lineage) for bounds in offsets]
+    tenure = new_topic.tenure._replace(first_epoch_s=epoch_s(new_topic.created_at, new_lineage))
+    return new_topic.with_tenure(tenure), [replace(bounds, lineage=new_lineage) for bounds in offsets]

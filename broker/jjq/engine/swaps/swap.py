@@ -22,7 +22,6 @@ from jjq.catalog.transactions import check_committable
 from jjq.catalog.views import check_no_view
 from jjq.catalog.writers import add_batch, known_batch
 from jjq.columns.declared_key import without_deleted
-from jjq.config import TopicConfig
 from jjq.engine import topics
 from jjq.engine.early_closes import close_early
 from jjq.engine.swaps import (
@@ -57,12 +56,11 @@ from jjq.errors import (
     TopicDeleted,
     TopicExists,
 )
-from jjq.format import kafka_routing
 from jjq.history.continuation import CORRECT, successor_id
-from jjq.history.swap_record import SwapRecord
+from jjq.history.swap_record import DraftRecord
+from jjq.history.topic_state import StoredState
 from jjq.model import (
     EPHEMERAL,
-    SWAP,
     PartitionOffsets,
     TopicOffsets,
     TopicRow,
@@ -96,14 +94,14 @@ def draft(
     """
     old_topic = context.catalog.topic(name)
     defaults = None
-    state = SwapRecord(mode=mode, pipes=list(pipes))
-    _check_not_ephemeral(name, settings, *([old_topic.config] if old_topic else []))
+    record = DraftRecord(mode=mode, pipes=list(pipes))
+    _check_not_ephemeral(name, bool(settings.get("ephemeral") or (old_topic and old_topic.settings.ephemeral)))
     offsets: list[PartitionOffsets] = []
     if old_topic is not None:
         if mode == "create":
             raise _exists_error(name)
         if mode == CORRECT and schema == HOLD_SCHEMA:
-            state = state._replace(mode=HOLD)
+            record = record._replace(mode=HOLD)
         elif mode == CORRECT:
             check_no_rebuild(context, old_topic)
         else:
@@ -111,15 +109,15 @@ def draft(
         # Older handles must copy every column too.
         context.metadata(old_topic.id).drafted_version = old_topic.schema_version
         offsets = context.reader(old_topic.id, name).source.offsets(range(old_topic.partitions))
-        state = SwapState.of(old_topic, offsets).added_to(state)
+        record = SwapState.of(old_topic, offsets).added_to(record)
         if mode == "overwrite" or (mode == CORRECT and schema is None):
-            defaults = TopicConfig.from_dict(old_topic.config)
+            defaults = old_topic.settings
             partitions = partitions or old_topic.partitions
             if schema is None and old_topic.schema is not None:
                 schema = without_deleted(old_topic.schema) if defaults.key else old_topic.schema
-    stored_state = {SWAP: state.to_stored_fields()}
-    if old_topic and defaults:
-        stored_state |= kafka_routing.inherited_entries(old_topic)
+    stored_state = StoredState(draft=record)
+    if old_topic and defaults:  # the draft's pushes must not hash keys either
+        stored_state = stored_state._replace(kafka_routed=old_topic.state.kafka_routed)
     # Requests and staged files name a schema version, and must stay valid in a successor.
     version = old_topic.schema_version if old_topic and defaults and mode == CORRECT else 1
     draft_row = topics.create(
@@ -132,8 +130,8 @@ def draft(
         defaults=defaults,
         stored_state=stored_state,
         schema_version=version,
-        new_id=partial(successor_id, old_topic.swap.continuation) if old_topic and mode == CORRECT else None,
-        earlier_configs=(TopicConfig.from_dict(row.config) for row in _find_earlier_topics(context, old_topic)),
+        new_id=partial(successor_id, old_topic.continuation) if old_topic and mode == CORRECT else None,
+        earlier_configs=(row.settings for row in _find_earlier_topics(context, old_topic)),
         earlier_key_fields=(*topics.key_fields(row) for row in _find_earlier_topics(context, old_topic)),
     )
     if old_topic and version > 1:
@@ -210,11 +208,11 @@ def _check_unchanged(
 ) -> None:
     """Raises an error if `old_topic` has changed since the draft was created, or since it had `expected` offsets."""
     name = visible_name(draft_row.name)
-    state = draft_row.swap
-    if old_topic is not None and state.mode == "create":
+    record = draft_row.draft
+    if old_topic is not None and record.mode == "create":
         raise _exists_error(name)
     current_state = None if old_topic is None else SwapState.of(old_topic, offsets_of(old_topic.id))
-    check_state(name, SwapState.seen_by(state._replace(mode=None)), current_state)
+    check_state(name, SwapState.seen_by(record._replace(mode=None)), current_state)
     if expected is not None:
         read_state = SwapState.of(old_topic or draft_row, expected.partitions)
         # A writer that knows only the end offsets gives 0 for the start offsets.
@@ -232,14 +230,14 @@ def swap_once(
 ) -> TopicRow:
     """Adds the batch's staged files to the draft `name`, and swaps the draft in. See `Store.swap_topic`."""
     draft_row = draft_to_swap(context, name)
-    if not (batch.staged or draft_row.swap.copied):
+    if not (batch.staged or draft_row.draft.copied):
         return _swap_replacement(context, open_topic, draft_row, expected, batch)
     # A failure deletes the draft, or a retry would add the rows to it again.
     with _discarding_on_error(context, draft_row):
         staged_files = batch.staged
         batch = batch._replace(staged=())
         files = stage_for_draft(context, draft_row, staged_files)
-        if not draft_row.swap.copied:
+        if not draft_row.draft.copied:
             context.sink.discard([file for file in staged_files if file not in files])
             staging.commit(context, CommitRequest(files))
             return _swap_replacement(context, open_topic, draft_row, expected, batch)
@@ -327,7 +325,7 @@ def _discarding_on_error(context: Context, draft_row: TopicRow) -> Iterator[None
     try:
         yield
     except BaseException as error:
-        if not (draft_row.swap.copied and may_copy_again(error)):
+        if not (draft_row.draft.copied and may_copy_again(error)):
             with contextlib.suppress(JjqError):  # maintenance removes an abandoned draft
                 topics.delete(context, draft_row)
         raise
@@ -336,7 +334,7 @@ def _discarding_on_error(context: Context, draft_row: TopicRow) -> Iterator[None
 def rename(context: Context, name: str, new_name: str) -> TopicRow:
     """See `Store.rename_topic`."""
     row = topics.find(context, name)
-    _check_not_ephemeral(name, row.config)
+    _check_not_ephemeral(name, row.settings.ephemeral)
     _check_not_ephemeral(new_name)
     renamed_topic = None
     while renamed_topic is None:
@@ -486,8 +484,8 @@ def _lock_topics(context: Context, stack: contextlib.ExitStack, rows: Iterable[T
         stack.enter_context(lock.renaming())
 
 
-def _check_not_ephemeral(name: str, *settings: Mapping[str, Any]) -> None:
-    if name.endswith(EPHEMERAL) or any(config.get("ephemeral") for config in settings):
+def _check_not_ephemeral(name: str, is_ephemeral: bool = False) -> None:
+    if name.endswith(EPHEMERAL) or is_ephemeral:
         raise InvalidArgument(f"topic {name!r} is ephemeral, so it cannot take part in a replacement or be renamed")
 
 

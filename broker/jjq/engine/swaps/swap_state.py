@@ -5,11 +5,9 @@ import zlib
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from jjq.engine.early_closes import CLOSED_EARLY
 from jjq.errors import Hint
-from jjq.format.kafka_routing import KAFKA_ROUTED
 from jjq.history.continuation import CORRECT
-from jjq.history.swap_record import SwapRecord
+from jjq.history.swap_record import DraftRecord
 from jjq.model import PartitionOffsets, TopicRow
 from jjq.plans.preconditions import Precondition
 
@@ -25,19 +23,19 @@ class SwapState(NamedTuple):
 
     @classmethod
     def of(cls, row: TopicRow, offsets: Sequence[PartitionOffsets]) -> SwapState:
-        # The swap itself adds CLOSED_EARLY, and takes over KAFKA_ROUTED, so neither counts as a change.
-        config = {name: value for name, value in row.config.items() if name not in (CLOSED_EARLY, KAFKA_ROUTED)}
+        # The swap itself adds `closed_early`, and takes over `kafka_routed`, so neither counts as a change.
+        config = row.stored.with_state(row.state._replace(closed_early=None, kafka_routed=False)).entries
         definition = zlib.crc32(json.dumps([row.partitions, row.schema_version, config], sort_keys=True).encode())
         end_sum = sum(bounds.end for bounds in offsets)
         lineage_sum = sum(bounds.lineage for bounds in offsets)
         return cls(row.id, definition, end_sum, lineage_sum, sum(bounds.start for bounds in offsets))
 
-    def added_to(self, draft: SwapRecord) -> SwapRecord:
+    def added_to(self, draft: DraftRecord) -> DraftRecord:
         replaces = [self.definition, [self.topic_id, self.end_sum, self.lineage_sum]]
         return draft._replace(replaces=replaces, removed=self.start_sum)
 
     @classmethod
-    def seen_by(cls, draft: SwapRecord) -> SwapState | None:
+    def seen_by(cls, draft: DraftRecord) -> SwapState | None:
         if draft.replaces is None:
             return None
         definition, (topic_id, end_sum, lineage_sum) = draft.replaces

@@ -59,7 +59,7 @@ def reap(context: Context, row: TopicRow) -> bool:
     context.check_open(write=True)
     try:
         current_row = context.topic_row(row.id)
-        if not current_row.config.get("ephemeral"):  # it was altered while it had a holder
+        if not current_row.settings.ephemeral:  # it was altered while it had a holder
             return False
         topics.delete(context, current_row)
     except TopicDeleted:
@@ -91,7 +91,7 @@ def reap_all(context: Context, idle_us: int, names: Sequence[str] | None = None)
             now = context.now_us()
             last_used = max(context.storage.topics.modified_us(row.id), row.created_at)
             is_idle = now - last_used >= idle_us
-            if is_idle and row.config.get("ephemeral") and reap(context, row):
+            if is_idle and row.settings.ephemeral and reap(context, row):
                 reaped_names.append(name)
     return reaped_names
 

@@ -1,10 +1,7 @@
 """Stores that Kafka's producers choose the partitions of a topic's keys; see `format/kafka_routing.py`."""
 
-from dataclasses import replace
-
 from jjq.access.topic_state import TopicState
 from jjq.engine.early_closes import close_early
-from jjq.format.kafka_routing import KAFKA_ROUTED
 from jjq.storage.context import Context
 
 
@@ -14,12 +11,12 @@ def record_kafka_routing(context: Context, topic: TopicState) -> None:
     def try_save() -> None:
         with context.storage.topics.lock(topic.id) as lock:
             row = context.topic_row(topic.id)
-            if KAFKA_ROUTED not in row.config:
+            if not row.state.kafka_routed:
                 row = close_early(context, lock, row)  # so that every process reloads the definition
-                lock.save(replace(row, config=row.config | {KAFKA_ROUTED: True}))
+                lock.save(row.with_state(row.state._replace(kafka_routed=True)))
 
     context.check_open(write=True)
     topic.refresh_for_write()
-    while KAFKA_ROUTED not in topic.row.config:  # a correction may replace the topic meanwhile
+    while not topic.row.state.kafka_routed:  # a correction may replace the topic meanwhile
         context.catalog.retry(try_save)
         topic.refresh_for_write()

@@ -122,7 +122,7 @@ def _has_written_current(context: Context, request: CommitRequest, name: str) ->
     topic = context.catalog.topic(name)
     ids = {topic_ids_in(positions).get(name) for number, positions in batches if number >= batch}
     topics = filter(None, [topic, topic and topic.before_key])
-    return any(not ids.isdisjoint([row.id, *row.swap.reverted_topic_ids]) for row in topics)
+    return any(not ids.isdisjoint([row.id, *row.succession.reverted_topic_ids]) for row in topics)
 
 
 def _other_topic_error(request: CommitRequest, name: str) -> WriterConflict:
@@ -221,7 +221,7 @@ def _is_continued(context: Context, topic_id: str, name: str, record: BatchRecor
         return True
     is_dated = record.batch == record.last_batch or former_id is None
     for topic in filter(None, [current_topic, unkeyed_topic]):
-        if (continuation := topic.swap.continuation) is not None:
+        if (continuation := topic.continuation) is not None:
             is_in_series = topic.stands_for(former_id or "") or (is_dated and continuation.since <= record.updated_at)
             if is_in_series or former_id in continuation.originals:
                 return True

@@ -292,7 +292,7 @@ def find_successors(context: Context, request: CommitRequest) -> dict[str, Topic
 def read_keys(context: Context, files: Sequence[StagedFile]) -> Iterator[pa.RecordBatch]:
     """See `Backend.read_staged_keys`."""
     for topic_id, topic_files in itertools.groupby(files, lambda file: file.topic_id):
-        is_keyed = bool(context.topic_row(topic_id).config.get("key"))
+        is_keyed = bool(context.topic_row(topic_id).settings.key)
         names = STAGED_KEYS.names if is_keyed else ["_key"]
         for table in read_each_staged(context.sink, context.metadata(topic_id), names, list(topic_files)):
             for rows in table.to_batches():

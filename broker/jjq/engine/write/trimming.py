@@ -8,7 +8,7 @@ import contextlib
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
-from jjq.config import GRACE_US, TopicConfig, has_bases
+from jjq.config import GRACE_US
 from jjq.errors import InvalidArgument, JjqError, StoreError
 from jjq.model import Segment, TopicRow
 from jjq.reports import MaintenanceReport
@@ -26,8 +26,8 @@ WAIT_S = 20.0  # for maintenance; Kafka's clients allow a request 30 s
 def trim(context: Context, topic: TopicRow, offsets: Mapping[int, int]) -> dict[int, int]:
     """Deletes the records before `offsets`, which must not be beyond the ends. Returns each partition's start."""
     context.check_open(write=True)
-    config = TopicConfig.from_dict(topic.config)
-    if config.key or config.cleanup_policy == "compact" or has_bases(topic.config):
+    config = topic.settings
+    if config.key or config.cleanup_policy == "compact" or topic.has_bases:
         reason = "has a key" if config.key else "is or was compacted"
         raise InvalidArgument(
             f"topic {topic.name!r} {reason}, so trimming it would lose the keys that have not changed since; "

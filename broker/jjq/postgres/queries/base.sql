@@ -15,7 +15,7 @@ SELECT COALESCE(GREATEST((SELECT MAX(appended_at) FROM segments WHERE topic_id =
 
 -- name: backlog_bytes
 SELECT COALESCE(SUM(s.length), 0) FROM segments s JOIN topics t ON t.id = s.topic_id
-WHERE s.kind = 'arrows' AND t.config NOT LIKE '%"ephemeral": true%'
+WHERE s.kind = 'arrows' AND t.config NOT LIKE {ephemeral}
 
 -- name: batches_in
 SELECT base, end_offset, stamp, crc, body FROM batches WHERE segment = :segment AND base < :end_offset

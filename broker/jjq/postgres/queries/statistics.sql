@@ -15,7 +15,7 @@ COALESCE(sum(c.sealed), 0)::bigint, COALESCE(sum(c.sealed_bytes), 0)::bigint, CO
 COALESCE(sum(c.lost_records), 0)::bigint, COALESCE(sum(b.bytes), 0)::bigint,
 (SELECT COALESCE(sum(records), 0) FROM dropped WHERE topic_id = n.id)::bigint,
 COALESCE(sum(e.offset - CASE
-    WHEN n.config LIKE '%"timestamps": "producer"%' THEN NULL
+    WHEN n.config LIKE {producer_timestamps} THEN NULL
     WHEN s.kind = 'arrow' THEN LEAST(s.end_offset, s.base
         + div((s.end_offset - s.base) * GREATEST(0, :since::numeric - s.min_ts), GREATEST(1, s.max_ts - s.min_ts)))
     WHEN s.kind = 'lost' THEN s.end_offset

@@ -69,7 +69,7 @@ FROM wanted w, LATERAL (
 ORDER BY 1, 2, s.base
 
 -- name: unused_ephemeral_topics
-SELECT n.name FROM topics n WHERE n.name > '$' AND n.name < '~' AND n.config LIKE '%"ephemeral": true%' AND n.created_at <= :before
+SELECT n.name FROM topics n WHERE n.name > '$' AND n.name < '~' AND n.config LIKE {ephemeral} AND n.created_at <= :before
 AND NOT EXISTS (SELECT FROM segments s WHERE s.topic_id = n.id AND s.appended_at > :before)
 AND NOT EXISTS (SELECT FROM partitions p JOIN tails t ON t.uuid = p.active WHERE p.topic_id = n.id AND t.appended_at > :before)
 AND NOT EXISTS (SELECT FROM heartbeats h WHERE h.scope = 'holders ' || n.id AND h.expires_at >= now_us())

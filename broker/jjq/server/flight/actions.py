@@ -220,7 +220,7 @@ def pack_topic(row: TopicRow) -> dict[str, Any]:
         "id": row.id,
         "name": row.name,
         "partitions": row.partitions,
-        "config": row.config,
+        "config": row.stored.entries,
         "schema_version": row.schema_version,
         "created_at": row.created_at,
         "schema": wire.pack_schema(row.schema),

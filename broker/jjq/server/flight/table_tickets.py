@@ -134,7 +134,7 @@ def read(call: FlightCall, ticket: Mapping[str, Any]) -> tuple[pa.Schema, Iterat
     is_range = all(task.keys is None and [end for _, end in task.spans] in ([], [task.end]) for task in tasks)
     where = ticket.get("where")
     is_filtered = where is not None or records
-    may_have_gaps = bool(topic.row.swap.backdated) and all(task.keys is None for task in tasks)
+    may_have_gaps = bool(topic.row.succession.backdated) and all(task.keys is None for task in tasks)
     if is_filtered and not (isinstance(where, str) and (is_range or may_have_gaps)):
         raise InvalidArgument("a filtered ticket needs `where` as text, and parts with one span up to their end")
     if changes:

@@ -157,7 +157,7 @@ def check_position(topic: Topic, partition: int, position: LogPosition) -> tuple
 
 def earlier_cursors(row: TopicRow, cursors: Mapping[str, TopicCursor]) -> Iterator[tuple[str, TopicCursor]]:
     """Yield the cursors of the topics that this one continues, each with its topic's ID."""
-    if (continuation := row.swap.continuation) is not None:
+    if (continuation := row.continuation) is not None:
         for key, cursor in cursors.items():
             if topic_id := continuation.earlier_id(key):
                 yield topic_id, cursor
@@ -172,7 +172,7 @@ def continued_cursor(topic: Topic, cursors: Mapping[str, TopicCursor]) -> TopicC
     for topic_id, cursor in earlier_cursors(row, cursors):
         if row.keeps_offsets_of(topic_id):
             return _translate_cursor(row, topic_id, cursor)
-    continuation = row.swap.continuation
+    continuation = row.continuation
     for key in map(topic_key, continuation.before_rename if continuation else ()):
         if key in cursors:
             return _translate_cursor(row, None, cursors[key])

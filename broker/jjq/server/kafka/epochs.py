@@ -44,7 +44,7 @@ def lineage_of(topic: Topic, current_lineage: int, epoch: int, lineages: Callabl
     """The latest of the `lineages` up to an epoch, or None if that is from before the topic got its name."""
     if not is_jjq_epoch(epoch) or epoch >= epoch_of(topic.created_at, current_lineage):
         return current_lineage
-    if epoch + MIN_CLOCK_LINEAGE < max(epoch_s(topic.created_at, 0), topic.row.swap.first_epoch_s):
+    if epoch + MIN_CLOCK_LINEAGE < max(epoch_s(topic.created_at, 0), topic.row.tenure.first_epoch_s):
         return None
     return max((number for number in lineages() if epoch_of(topic.created_at, number) <= epoch), default=0)
 
@@ -56,7 +56,7 @@ def end_of_lineage(topic: Topic, offsets: PartitionOffsets, lineage: int | None)
     topic's first offset, because a fetch from there skips nothing.
     """
     if lineage is None:
-        continuation = topic.row.swap.continuation
+        continuation = topic.row.continuation
         if continuation is None or offsets.partition >= len(continuation.lowest):
             return 0
         return continuation.starts[offsets.partition]

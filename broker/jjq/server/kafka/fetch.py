@@ -11,7 +11,6 @@ import pyarrow as pa
 
 from jjq.access.offset_translation import resume_at
 from jjq.api.topic import Topic
-from jjq.config import has_bases
 from jjq.errors import JjqError, TooManyRequests, TopicDeleted
 from jjq.scans.history import emptied_at
 from jjq.server.kafka import idle_epochs
@@ -277,7 +276,7 @@ class _PendingFetch:
         if last_fetch is not None and last_fetch.topic_id == topic.id:
             return
         if last_fetch is not None and not topic.row.keeps_offsets_of(last_fetch.topic_id):
-            continuation = topic.row.swap.continuation
+            continuation = topic.row.continuation
             if not continuation or cursor.partition >= len(continuation.starts):
                 return
             # A replacement follows the old end, so a client of the same table can continue without skipping records.
@@ -327,7 +326,7 @@ class _PendingFetch:
             "log_start_offset": offsets.start,
         }
         loss = read.find_loss()
-        if read.base_snapshot is not None or has_bases(topic.row.config):
+        if read.base_snapshot is not None or topic.row.has_bases:
             # A base snapshot serves the offsets before the log's start, back to where the topic was last emptied.
             cursor.reply["log_start_offset"] = emptied_at(topic.row, cursor.partition)
         if loss is not None or (last_fetch is not None and last_fetch.topic_id != topic.id):

@@ -17,7 +17,6 @@ from typing import Any, NamedTuple
 
 from jjq.api.topic import Topic
 from jjq.base.blocking import WouldBlock
-from jjq.config import has_bases
 from jjq.model import PartitionOffsets, TopicRow
 from jjq.scans.history import emptied_at
 from jjq.server.kafka import idle_epochs
@@ -350,7 +349,7 @@ class LivePlan:
         assert handle is not None
         assert self._settings is not None
         offsets = delivery.offsets
-        start = emptied_at(handle.row, offsets.partition) if has_bases(handle.row.config) else offsets.start
+        start = emptied_at(handle.row, offsets.partition) if handle.row.has_bases else offsets.start
         return self._settings.layout.encode_partition_head(offsets.partition, start, offsets.end, record_bytes)
 
     def _move_past(self, partition: _LivePartition, delivery: _Delivery) -> None:

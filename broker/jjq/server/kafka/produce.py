@@ -21,7 +21,6 @@ from jjq.base.blocking import WouldBlock, before_blocking, without_blocking
 from jjq.base.clock import LATEST_US
 from jjq.columns.headers import headers_size
 from jjq.errors import JjqError, RecordTooLarge
-from jjq.format.kafka_routing import KAFKA_ROUTED
 from jjq.format.requests import Append
 from jjq.format.sequences import ID_BITS, REMEMBERED_BATCHES, ProducerSequence, StaleEpoch, UnknownProducer
 from jjq.server.auth.guard import PERMISSION_FOR
@@ -544,7 +543,7 @@ def _check_sizes(batch: DecodedBatch, limit: int) -> None:
 def _accept_batch(topic: Topic, partition: int, batch: DecodedBatch, now: int) -> Append:
     """Build a batch's append. Before a topic gets its first key, store that Kafka's producers route its keys."""
     request = _build_append(topic, partition, batch, now)
-    if KAFKA_ROUTED in topic.row.config or topic.key or topic.config.ephemeral:
+    if topic.row.state.kafka_routed or topic.key or topic.config.ephemeral:
         return request
     keys = batch.records.keys
     null_count = keys.count(None) if isinstance(keys, list) else keys.null_count

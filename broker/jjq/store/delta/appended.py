@@ -183,7 +183,7 @@ def _is_continued(source: ExportSource, topic_id: str) -> bool:
     """Return whether the source is this topic, or has its records apart from corrections."""
     if topic_id == source.position.topic_id:
         return True
-    continuation = source.topic.row.swap.continuation
+    continuation = source.topic.row.continuation
     return continuation is not None and continuation.distance(topic_id) is not None
 
 

@@ -9,7 +9,6 @@ from jjq.access.read_point import last_emptied, last_redacted
 from jjq.api.topic import Topic
 from jjq.columns import compute as pc
 from jjq.columns.schema import METADATA_TYPES
-from jjq.config import has_bases
 from jjq.errors import CommitConflict
 from jjq.model import LogPosition
 from jjq.scans.change_feed import CHANGE_TYPE
@@ -57,7 +56,7 @@ class ExportSource:
         self.layout = ExportLayout(topic, partition_by, metadata)
         self.schema = self.layout.schema
         self.key = list(topic.key or ())
-        self.has_base_snapshots = has_bases(topic.row.config)
+        self.has_base_snapshots = topic.row.has_bases
         self.has_change_feed = CHANGE_TYPE not in map(str.lower, self.schema.names)
         self.has_omitted_keys = False
         self._omits_keys = not self.key and "_key" not in self.schema.names

@@ -13,7 +13,6 @@ from pyarrow import dataset
 from jjq.access.read_point import ReadPoint
 from jjq.api.topic import Topic
 from jjq.columns.schema import METADATA_TYPES
-from jjq.config import has_bases
 from jjq.errors import InvalidArgument, SchemaMismatch, TopicDeleted
 from jjq.filters.from_arrow import analyse
 from jjq.format.projection import output_schema
@@ -33,7 +32,7 @@ class TopicDataset(dataset.Dataset):  # type: ignore[misc]
         self._latest_by_key = current
         # This handle never switches to a corrected topic, which would have other rows before the point's end offsets.
         self._named_handle = topic._fixed_handle()
-        self._offsets_give_row_count = not current and on_data_loss == "error" and not has_bases(topic.row.config)
+        self._offsets_give_row_count = not current and on_data_loss == "error" and not topic.row.has_bases
         self._read = functools.partial(
             self._read_even_if_replaced,
             end=point.ends,

@@ -10,7 +10,6 @@ from jjq import InvalidArgument, Topic
 from jjq.access.topic_state import TopicState
 from jjq.base.clock import to_us
 from jjq.columns import compute as pc
-from jjq.config import has_bases
 from jjq.filters import columns as filter_columns
 from jjq.filters.predicates import Column
 from pyspark_jjq.options.parse import SourceOptions
@@ -34,7 +33,7 @@ def why_unordered(topic: Topic, name: str, options: SourceOptions) -> str | None
         return "latestByKey needs its changes in their order"
     if options.change_feed and topic.key:
         return "readChangeFeed needs its changes in their order"
-    if has_bases(topic.row.config):
+    if topic.row.has_bases:
         return "the rows from before its history must be read together"
     if topic.key and column.path[0] not in (*topic.key, topic.config.sequence_by):
         return f"{name!r} is neither its sequence_by nor in its key, so an older row of a key could replace a newer one"

@@ -19,7 +19,6 @@ import pyarrow as pa
 
 from jjq.columns import compute as pc
 from jjq.columns.buffers import binary_array
-from jjq.config import EMPTIED
 from jjq.engine.snapshots.copies.runs import HashedKeys, KeyRun, run_in_memory
 from jjq.format.snapshots import digest_deleted_key
 from jjq.model import PartitionOffsets, TopicRow
@@ -142,7 +141,7 @@ def is_same_table(earlier: TopicRow, later: TopicRow) -> bool:
         and earlier.partitions == later.partitions
         and earlier.schema_version == later.schema_version
         and earlier.schema == later.schema
-        and earlier.config.get(EMPTIED) == later.config.get(EMPTIED)
+        and earlier.state.emptied == later.state.emptied
     )
 
 

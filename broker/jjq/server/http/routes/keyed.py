@@ -201,7 +201,7 @@ def _format_next_cursor(scan: Scan, tasks: list[Part], record: Record) -> str:
     start_us = None
     end_us = tasks[0].rows.before  # a producer time, which is the same in all partitions
     # A correction wrote rows with earlier timestamps, so offsets alone cannot select a range of time.
-    if scan.topic.row.swap.backdated:
+    if scan.topic.row.succession.backdated:
         start_us = times_of(scan.topic, scan.start).get(record.partition)
         if not scan.current:
             end_us = times_of(scan.topic, scan.end).get(record.partition)

@@ -255,7 +255,7 @@ async def _answer_page(request: Request, find: Callable[..., RecordPage], *argum
         offsets = offsets_of(positions)
         # A correction can write backdated rows, whose offsets are not in time order. Going back from a time then needs
         # the offset ranges of all earlier rows, wherever they are in the partition.
-        start_us = _time_of(topic, start) if backwards and topic.row.swap.backdated else None
+        start_us = _time_of(topic, start) if backwards and topic.row.succession.backdated else None
         before_us = _time_limit(topic, before, start_us)
         offset_ranges = {}
         continuation = {}

@@ -176,13 +176,13 @@ def test_replacement_without_a_history_keeps_the_past(store, settings, definitio
     [
         ({"key": "id"}, {"key": "id"}, (7, None)),
         ({"key": "id"}, {"key": "id", "history": "2 days"}, (2, None)),
-        ({"key": "id"}, {}, (None, 7)),
+        ({"key": "id"}, {}, (None, None)),
         ({"key": "id"}, {"cleanup_policy": "compact"}, (7, None)),
         ({"cleanup_policy": "compact"}, {"cleanup_policy": "compact"}, (7, None)),
     ],
     ids=str,
 )
-def test_replacement_of_a_keyed_or_compacted_table_keeps_its_history(store, settings, definition, expected_days):
+def test_keyed_or_compacted_replacement_keeps_such_a_history(store, settings, definition, expected_days):
     create(store, history="7 days", **settings)
     assert days(store.swap_topic(store.draft_topic("t", schema={"id": int}, **definition))) == expected_days
 

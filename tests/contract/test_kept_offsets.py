@@ -7,7 +7,7 @@ import pytest
 
 import jjq
 from jjq.engine.swaps import continuation
-from jjq.history.continuation import Continuation
+from jjq.history.stored_config import StoredConfig
 from jjq.plans import corrections
 from tests.support.continued_topics import (  # noqa: F401
     after,
@@ -145,7 +145,7 @@ def test_a_topic_continues_only_its_own_series(store, monkeypatch):
 def test_a_continuation_loads_without_later_fields_and_with_unknown_ones():
     released = {"since": 1, "earlier": ["a"], "numbered_by": "a", "kept": 1, "starts": [2], "floors": [5]}
     released |= {"shifts": [0], "highest_floors": [5], "first_removed": [2], "early_shifts": [-2], "later": 1}
-    found = Continuation.load(released)
+    found = StoredConfig({"swap": {"continues": released}}).state.succession.continuation
     assert [found.translate("a", 0, offset)[:2] for offset in (0, 2, 3, 5)] == [(2, 1), (4, 1), (3, 0), (5, 1)]
 
 

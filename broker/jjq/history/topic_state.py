@@ -145,7 +145,7 @@ FATES: Mapping[str, tuple[Fate, ...]] = frozendict({
 })
 
 # A draft gets its settings when it is created. `engine/swaps/inherited_settings.py` derives the ones that say how long
-# the table keeps rows, so that no swap ends a limit or a period by leaving it out.
+# the table keeps rows, which the definition of a replacement may leave out.
 SETTING_FATES: Mapping[str, tuple[Fate, ...]] = frozendict({
     "history_us":              (KEEP,      KEEP,     DERIVE,     DERIVE,  KEEP,   KEEP),
     "replaced_history_us":     (KEEP,      KEEP,     DERIVE,     DERIVE,  KEEP,   KEEP),

@@ -1,6 +1,6 @@
 """Derives the settings that say how long a table keeps rows, when a replacement or revert brings other settings.
 
-A swap never ends a `history` by leaving it out, and never removes rows sooner than the user has asked for.
+A definition that leaves out the `history` neither makes deleted rows stay for ever, nor removes replaced topics sooner.
 """
 
 import math
@@ -23,9 +23,7 @@ def after_swap(old_topic: TopicRow, new_topic: TopicRow, operation: Operation, *
     old_settings = old_topic.settings
     settings = new_topic.settings
     if operation is Operation.REPLACEMENT and not is_undo and _inherits_history(old_settings, settings):
-        field_name = "history_us" if settings.has_rows_by_key else "replaced_history_us"
-        history: dict[str, Any] = {field_name: old_settings.any_history_us}
-        settings = replace(settings, **history)
+        settings = replace(settings, history_us=old_settings.any_history_us)
     old_period_us = replaced_topics_us(old_settings)
     is_shorter = old_period_us is not None and old_period_us > (replaced_topics_us(settings) or 0)
     if is_shorter and (is_undo or not _restates_properties(old_settings, settings)):
@@ -35,13 +33,13 @@ def after_swap(old_topic: TopicRow, new_topic: TopicRow, operation: Operation, *
 
 
 def _inherits_history(old_settings: TopicConfig, new_settings: TopicConfig) -> bool:
-    """Whether a new definition names no `history`, and can take the old one."""
-    if old_settings.any_history_us is None or new_settings.any_history_us is not None:
+    """Whether a keyed or compacted definition names no `history`, and can take the old one for its own records."""
+    if old_settings.any_history_us is None or new_settings.history_us is not None:
         return False
     if new_settings.key:  # only a table of an earlier release can repeat a retention beside its key
         return not any(getattr(new_settings, name) for name in RETENTION_FIELDS)
     # In a compacted topic, the history would delete records, which that of a plain topic never does.
-    return old_settings.has_rows_by_key or not new_settings.has_rows_by_key
+    return old_settings.has_rows_by_key and new_settings.has_rows_by_key
 
 
 def _restates_properties(old_settings: TopicConfig, new_settings: TopicConfig) -> bool:

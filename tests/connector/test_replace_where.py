@@ -26,9 +26,9 @@ def ids_in(store):
     return sorted(store.topic("t").read().read_all()["id"].to_pylist())
 
 
-def adapter_writer(store, condition, **arguments):
+def adapter_writer(store, condition, options=frozendict(), **arguments):
     adapter = Adapter(store)
-    options = adapter.store | {"topic": "t", "replaceWhere": condition}
+    options = adapter.store | {"topic": "t", "replaceWhere": condition, **options}
     request = {"format": {}, "options": options, "overwrite": True, "reads": [], "session_mode": "STATIC"}
     return adapter.writer(from_arrow_schema(SCHEMA), **request, **arguments)
 
@@ -53,6 +53,22 @@ def test_adapter_plans_the_write_with_the_filters_of_spark(store):
     writer = adapter_writer(store, condition, option_where=[call(">=", "ts", midnight)])
     writer.commit([run_task(writer, [NEW_ROW])])
     assert ids_in(store) == [1, 3]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("through", ["format", "adapter"])
+def test_trim_removes_rows_that_were_written_back_with_their_event_time(store, through):
+    store.delete_topic("t")
+    topic = store.create_topic("t", schema=SCHEMA, timestamps="producer")
+    later = MIDNIGHT.replace(day=20)
+    topic.push_many([{"id": 3, "ts": MIDNIGHT}, {"id": 4, "ts": later}], timestamps=[MIDNIGHT, later])
+    if through == "format":
+        save(sink(store, replaceWhere="id = 3", timestampColumn="ts"), NEW_ROW, overwrite=True)
+    else:
+        writer = adapter_writer(store, "id = 3", {"timestampColumn": "ts"})
+        writer.commit([run_task(writer, [NEW_ROW])])
+    store.topic("t").trim(later)
+    assert ids_in(store) == [4]
 
 
 def test_column_in_double_quotes_never_reaches_spark(store):

@@ -172,15 +172,6 @@ def test_an_older_row_does_not_become_current_in_a_compacted_topic(store):
     assert read(topic, latest_by_key=True) == [30, 21]
 
 
-@pytest.mark.slow
-@pytest.mark.embedded
-def test_a_trim_by_time_warns_of_older_rows_and_a_delete_removes_them(store, caplog):
-    create_backdated(store).trim(day(3))
-    assert ("t", "2 rows") in [record.args for record in caplog.records]
-    assert store.delete_rows("t", f"_timestamp < '{day(3).isoformat()}'") == 2
-    assert numbers(store) == [30, 40, 31, 50]
-
-
 @pytest.mark.embedded
 def test_rows_in_order_are_not_recorded_as_backdated(store):
     create_days(store, {10: 1})

@@ -302,3 +302,9 @@ class TopicLog(DefinitionSource, Protocol):
 
     def trim(self, topic: TopicState, offsets: Mapping[int, int]) -> dict[int, int]:
         """See `Topic.trim`. The offsets are not beyond the ends of their partitions."""
+
+    def delete_backdated(self, topic: TopicState, times: Mapping[int, str]) -> None:
+        """Deletes the backdated rows that are older than their partition's time but follow a newer record.
+
+        This is a correction, so the topic gets a successor.
+        """

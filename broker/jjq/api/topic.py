@@ -59,7 +59,7 @@ from jjq.model import (
     make_position,
 )
 from jjq.scans import default_rows, shared_lookups
-from jjq.scans.backdated import OffsetInterval, offset_ranges_by_time, plan_offset_ranges, warn_of_untrimmed
+from jjq.scans.backdated import OffsetInterval, offset_ranges_by_time, plan_offset_ranges
 from jjq.scans.feed_reading import plan_feed
 from jjq.scans.listing import list_versions, warn_of_newer_records
 from jjq.scans.lookups import ordered_rows
@@ -68,6 +68,7 @@ from jjq.scans.reading import open_scan, resolve_and_check
 from jjq.scans.scan import Scan, check_selection
 from jjq.scans.shared_lookups import Lookup
 from jjq.scans.source import LogAccess, TableSource
+from jjq.scans.trims import explaining_refusal, plan_trim
 from jjq.start import ReadPosition, check_order
 
 _READ_KEYWORDS = ("start", "end", *ReadOptions.__annotations__)
@@ -828,13 +829,20 @@ class Topic(HidesInternals, TableSource, PushTarget, ProcessBound):
         `jjq.start`. As with retention, a consumer that had not read the records reports their loss. `retention_waits`
         does not apply.
 
+        A time removes the rows that `read(end=time)` returns. If an overwrite wrote some of them after newer records,
+        they are deleted first, as by `delete_rows`. If that is refused, as with TopicInUse, nothing is removed.
+
         Raises OffsetOutOfRange, and InvalidArgument for a keyed topic or one with the cleanup policy `compact`.
         """
         self.refresh()
         self._check_offsets(before)
-        start_offsets = self._log.trim(self, self.resolve(before))
-        warn_of_untrimmed(self, before, start_offsets)
-        return start_offsets
+        plan = plan_trim(self, before)
+        if not plan.times:
+            return self._log.trim(self, plan.offsets)
+        with explaining_refusal(self.name, plan):
+            self._log.delete_backdated(self, plan.times)
+        self._move_to_successor()
+        return self._log.trim(self, self.resolve(plan.position))
 
     @property
     def paused(self) -> bool:

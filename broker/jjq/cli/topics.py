@@ -12,7 +12,7 @@ from jjq.api.damage import DamageReports, describe_existing
 from jjq.base.checks import parse_size
 from jjq.cli import arguments, corrections, output
 from jjq.cli.arguments import integer, or_none, positive
-from jjq.cli.file_options import file_options, map_option, notifier, open_sources, schema_for, warnings_to
+from jjq.cli.file_options import file_options, map_option, notifier, open_sources, schema_for
 from jjq.cli.invocation import Invocation, confirm
 from jjq.cli.job_tables import job_blocks, job_document
 from jjq.cli.limit_texts import format_local_retention, format_retention, format_segment_limits
@@ -27,7 +27,8 @@ from jjq.config import (
 )
 from jjq.loading.options import ReadOptions
 from jjq.model import is_hidden
-from jjq.scans.backdated import times_of, warn_of_untrimmed
+from jjq.scans.backdated import times_of
+from jjq.scans.trims import plan_trim
 
 group = Group("topic", "Create, inspect, change and delete topics.")
 _name = click.argument("topic")
@@ -353,14 +354,13 @@ def trim(cli: Invocation, topic: str, before: Any, yes: bool) -> None:
     with cli.open() as store:
         handle = store.topic(topic)
         # Resolve the position only once, so that records written during the confirmation prompt are kept.
-        offsets = handle.resolve(before)
-        records = sum(max(offsets.get(bounds.partition, 0) - bounds.start, 0) for bounds in handle.offsets())
+        plan = plan_trim(handle, before)
+        records = sum(max(plan.offsets.get(bounds.partition, 0) - bounds.start, 0) for bounds in handle.offsets())
+        records += plan.backdated_count
         cutoffs = set(times_of(handle, before).values())
         cutoff_text = f", from before {output.instant(*cutoffs)}" if len(cutoffs) == 1 else ""
         confirm(yes, f"This discards {output.count(records, 'record')} of topic {handle.name}{cutoff_text}.")
-        start_offsets = handle.trim(offsets)
-        with warnings_to(notifier(as_json=cli.json)):
-            warn_of_untrimmed(handle, before, start_offsets)
+        start_offsets = handle.trim(plan.position)
     document = {
         "topic": handle.name,
         "records": records,

@@ -5,6 +5,7 @@ import sys
 from collections import deque
 from concurrent.futures import ThreadPoolExecutor
 
+from jjq.access.store_state import BackdatedDeleter
 from jjq.access.topic_log import TopicLog
 from jjq.base.clock import now_us
 from jjq.base.shared_calls import SharedCalls
@@ -15,6 +16,8 @@ from jjq.errors import StoreReadOnly
 
 
 class ClientSession:
+    delete_backdated: BackdatedDeleter
+
     def __init__(self, connection: Connection) -> None:
         self.connection = connection
         self.location = str(connection.brokers)

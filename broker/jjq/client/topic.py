@@ -348,6 +348,9 @@ class RemoteTopicLog(TopicLog):
         topic.refresh()  # the broker would also empty a topic that has been renamed
         self._session.connection.act("empty_topic", topic_id=self._id)
 
+    def delete_backdated(self, topic: TopicState, times: Mapping[int, str]) -> None:
+        self._session.delete_backdated(topic, times)
+
     def trim(self, topic: TopicState, offsets: Mapping[int, int]) -> dict[int, int]:
         connection = self._session.connection
         return dict(connection.act("trim_topic", answer_s=_TRIM_S, topic_id=self._id, offsets=list(offsets.items())))

@@ -367,5 +367,8 @@ class EngineTopicLog(TopicLog):
         self._context.check_open(write=True)
         topics.empty(self._context, topic)
 
+    def delete_backdated(self, topic: TopicState, times: Mapping[int, str]) -> None:
+        self._context.delete_backdated(topic, times)
+
     def trim(self, topic: TopicState, offsets: Mapping[int, int]) -> dict[int, int]:
         return trimming.trim(self._context, topic.row, offsets)

@@ -107,7 +107,8 @@ def _choose_plan(
     check_losses(topic, where, replace(provenance, read_at=point))
     if topic.key and not definition:
         return ChangeRows(point, where)
-    brings_times = topic.config.timestamps == "broker" and not topic.key and "_timestamp" in provenance.metadata
+    has_times = not topic.key and "_timestamp" in provenance.metadata
+    brings_times = has_times and topic.config.timestamps == "broker"
     may_append = where != ALL_ROWS and not brings_times
     if may_append and not RecordScan.at_point(topic, point).has_match(filter_of(where)):
         return Overwrite(point, provenance, where, is_compacted=is_compacted(topic), matches_nothing=True)
@@ -119,6 +120,7 @@ def _choose_plan(
         replaces=where,
         is_compacted=is_compacted(topic),
         brings_times=brings_times,
+        has_producer_times=has_times and not brings_times,
         is_strict=provenance.is_strict,
     )
 

@@ -87,8 +87,8 @@ def _label_records(batches: Iterable[pa.RecordBatch], where: Filter) -> Iterator
 
 def record_backdated(draft: Topic, row_counts: Mapping[int, int], *, if_carried: bool = False) -> None:
     """Tell a draft how many of each partition's last rows may be older than the records before them."""
-    # A read of a compacted topic at a time selects rows by their commit, so it needs no backdated ranges.
-    if not is_compacted(draft):
+    # A read of a keyed or compacted topic at a time selects rows by their commit, so it needs no backdated ranges.
+    if not (draft.key or is_compacted(draft)):
         ranges = [BackdatedRange(partition, start=-count, end=0) for partition, count in row_counts.items()]
         draft.note_backdated(ranges, if_carried)
 

@@ -9,6 +9,7 @@ import contextlib
 import functools
 import itertools
 import logging
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
@@ -278,6 +279,7 @@ class Swap(WritePlan):
     replaces: Predicate = ALL_ROWS
     is_compacted: bool = False
     brings_times: bool = False  # the new records have timestamps, although the topic assigns its own
+    has_producer_times: bool = False  # the new records bring timestamps to a topic with producer timestamps
     change: Change | None = None  # the label of the version, unless the commit copies records
     continues: bool = False
     is_strict: bool = False
@@ -368,6 +370,8 @@ class Swap(WritePlan):
                 return commit
             copies, change = plan._copy_remaining(store, summaries, dated_batches, progress)
             with Append().aborting(store, copies):
+                if self.has_producer_times and files:
+                    record_backdated(store.topic(plan.draft), _count_rows_by_partition(files))
                 return plan._swap(store, [*copies, *files], change, batch)
 
         if self.replaces == ALL_ROWS:  # there are no records to copy, or the caller has copied them
@@ -457,6 +461,13 @@ class Swap(WritePlan):
                     if extent.start < extent.end
                 }
         return Commit({topic.name: ranges}, transaction=draft_commit.transaction)
+
+
+def _count_rows_by_partition(files: Sequence[StagedFile]) -> Counter[int]:
+    row_counts = Counter[int]()
+    for file in files:
+        row_counts[file.partition] += file.rows
+    return row_counts
 
 
 def plan_append(topic: Topic) -> Append | ChangeRows:

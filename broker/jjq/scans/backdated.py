@@ -10,13 +10,12 @@ Those are selected by their own timestamps:
     from 3 on       x  x     x  x
 """
 
-import logging
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import pyarrow as pa
 
-from jjq.base.checks import MAX_INT, counted
+from jjq.base.checks import MAX_INT
 from jjq.base.clock import format_iso
 from jjq.columns import compute as pc
 from jjq.errors import DamagedSegment, DataLoss
@@ -25,8 +24,6 @@ from jjq.model import Slice, TablePart
 from jjq.scans.latest import partition_runs
 from jjq.scans.source import LogAccess, TableSource
 from jjq.start import At, parse_for
-
-_log = logging.getLogger("jjq.topic")
 
 
 class OffsetInterval(NamedTuple):
@@ -113,23 +110,16 @@ def times_of(topic: TableSource, position: Any) -> dict[int, int]:
 
 def count_older_rows(topic: TableSource, position: Any, offsets: Mapping[int, int]) -> int:
     """Counts the backdated rows that are older than a time, but follow the `offsets` to which it was resolved."""
+    return sum(count_older_rows_by_partition(topic, position, offsets).values())
+
+
+def count_older_rows_by_partition(topic: TableSource, position: Any, offsets: Mapping[int, int]) -> dict[int, int]:
+    """Like `count_older_rows`, for each partition that has such rows."""
     if not topic.row.succession.backdated:
-        return 0
+        return {}
     later_ranges = {partition: OffsetInterval(offset, MAX_INT) for partition, offset in offsets.items()}
     older_ranges = _find_older_rows(LogAccess(topic, skip=True), position, later_ranges)
-    return sum(end - start for offset_ranges in older_ranges.values() for start, end in offset_ranges)
-
-
-def warn_of_untrimmed(topic: TableSource, before: Any, start_offsets: Mapping[int, int]) -> None:
-    """Warns if a trim to the time `before` has left older, backdated rows. `start_offsets` is the trim's result."""
-    count = count_older_rows(topic, before, start_offsets)
-    if count:
-        _log.warning(
-            "topic %r still has %s from before that time, which an overwrite wrote after newer records; "
-            "delete them with a condition on _timestamp",
-            topic.name,
-            counted(count, "row"),
-        )
+    return {partition: sum(end - start for start, end in ranges) for partition, ranges in older_ranges.items()}
 
 
 def _find_older_rows(

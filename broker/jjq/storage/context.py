@@ -4,8 +4,8 @@ import contextlib
 import functools
 import threading
 import weakref
-from collections.abc import Callable, Collection, Iterable
-from typing import Protocol, Self
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import Any, Protocol, Self
 
 from jjq.base.forks import register_at_fork
 from jjq.base.shared_calls import SharedCalls
@@ -31,6 +31,8 @@ class Scheduler(Protocol):
 
 class Context:
     """The resources of an open store. It closes `storage`. Thread-safe, and usable in forked children."""
+
+    delete_backdated: Callable[[Any, Mapping[int, str]], None]  # see `StoreState`
 
     def __init__(self, storage: Storage, hot: HotStore) -> None:
         self.storage = storage

@@ -1,6 +1,7 @@
 """The public class `Store`, which checks arguments and passes each call to its backend."""
 
 import contextlib
+import functools
 import logging
 import math
 import os
@@ -74,6 +75,7 @@ from jjq.plans.provenance import read_point_of
 from jjq.plans.repeating import replacement_as_conflict
 from jjq.plans.restoring import Restore, describe_lowered_limits
 from jjq.plans.target import WriteStore
+from jjq.plans.trims import delete_backdated
 from jjq.reports import BrokerInfo, DeltaExport, MaintenanceReport, Progress, VerifyReport
 from jjq.start import ReadPosition
 lazy from jjq.engine.backend import Engine
@@ -142,6 +144,7 @@ class Store(AsyncClosing, HidesInternals, ProcessBound):
         self.read_only = backend.state.read_only
         self.location = backend.state.location  # the directory or URL
         self.path = Path(self.location)
+        backend.state.delete_backdated = functools.partial(delete_backdated, cast(WriteStore, self))
         return self
 
     def _open(self, write: bool = False) -> Backend:

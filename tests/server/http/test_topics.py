@@ -5,6 +5,8 @@ from typing import Any
 
 import pytest
 
+from tests.support.continued_topics import numbers
+from tests.support.dated_rows import create_backdated, day
 from tests.support.http import RunningServer
 
 pytestmark = pytest.mark.sampled(fast=1)
@@ -100,3 +102,11 @@ def test_a_topic_is_trimmed(front: RunningServer) -> None:
     front.store.create_topic("t", partitions=2).push_many([b"a", b"b", b"c"], partition=1)
     assert front.json("POST", "/api/topics/t/trim", json={"before": {"1": 2}}) == {"starts": {"0": 0, "1": 2}}
     assert front.json("GET", "/api/topics/t")["records"] == 1
+
+
+@pytest.mark.slow
+def test_trim_to_a_time_removes_backdated_rows(front: RunningServer) -> None:
+    create_backdated(front.store)
+    trimmed = front.json("POST", "/api/topics/t/trim", json={"before": day(3).isoformat()})
+    assert trimmed == {"starts": {"0": front.store.topic("t").offsets()[0].start}}
+    assert numbers(front.store) == [30, 40, 31, 50]

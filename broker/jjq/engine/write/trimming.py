@@ -9,9 +9,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from jjq.config import GRACE_US
-from jjq.errors import InvalidArgument, JjqError, StoreError
+from jjq.errors import JjqError, StoreError
 from jjq.model import Segment, TopicRow
 from jjq.reports import MaintenanceReport
+from jjq.scans.trims import check_may_trim
 from jjq.storage.context import Context
 from jjq.storage.contracts import OffsetRange
 from jjq.storage.coordinator import wait_for_lock
@@ -26,13 +27,7 @@ WAIT_S = 20.0  # for maintenance; Kafka's clients allow a request 30 s
 def trim(context: Context, topic: TopicRow, offsets: Mapping[int, int]) -> dict[int, int]:
     """Deletes the records before `offsets`, which must not be beyond the ends. Returns each partition's start."""
     context.check_open(write=True)
-    config = topic.settings
-    if config.key or config.cleanup_policy == "compact" or topic.has_bases:
-        reason = "has a key" if config.key else "is or was compacted"
-        raise InvalidArgument(
-            f"topic {topic.name!r} {reason}, so trimming it would lose the keys that have not changed since; "
-            "delete single keys, give the topic a history, or empty it, which deletes every row"
-        )
+    check_may_trim(topic)
     rows = context.catalog.partitions(topic.id)
     due_rows = [row for row in rows if offsets.get(row.partition, 0) > row.start_offset]
     if due_rows:

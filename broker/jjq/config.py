@@ -54,7 +54,8 @@ class TopicConfig:
     retention_us, retention_bytes, retention_segments: the oldest segments beyond these limits are deleted. Age is
         measured from the append. The active segment counts towards the limits but is kept. A topic with a key takes
         a history instead.
-    retention_waits: the subscribers and channels whose unread records retention must keep, or True for all.
+    retention_waits: the subscribers and channels whose unread records retention must keep, or True for all. A name
+        that no consumer has had yet keeps all records.
     local_retention_us, local_retention_bytes: archived segments beyond these limits leave the local disk and are read
         from the cold store. With 0 bytes, they leave as soon as they are archived.
     timestamps: `broker` (append time, never decreasing) or `producer` (supplied with each record).

@@ -3,6 +3,7 @@
 import datetime as dt
 import importlib.metadata
 import json
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -11,7 +12,10 @@ import pyarrow as pa
 import pytest
 from pyarrow import parquet
 
+import jjq
 from tests.support.cli import Cli
+from tests.support.continued_topics import numbers
+from tests.support.dated_rows import create_backdated, day
 
 pytestmark = pytest.mark.sampled(12, fast=1)
 
@@ -271,6 +275,16 @@ def test_retention_segments_and_retention_waits(cli: Cli) -> None:
 
 
 @pytest.mark.slow
+def test_status_names_a_missing_consumer_and_its_advice_ends_that(cli: Cli) -> None:
+    cli.run("topic", "create", "t", "--retention", "1 day", "--retention-waits", "biling")
+    (reader,) = cli.json("status", "--problems")
+    assert (reader["name"], reader["state"]) == ("biling", "missing")
+    command = re.findall("`jjq (.*?)`", reader["problems"][0]["message"])[0]
+    cli.run(*command.replace("NAMES", "none").split())
+    assert cli.json("status", "--problems") == []
+
+
+@pytest.mark.slow
 def test_altering_changes_settings_and_adds_columns(cli: Cli) -> None:
     cli.run("topic", "create", "t", "--column", "a:int32", "--retention", "7 days", "--compression", "lz4")
     altered = cli.json(
@@ -513,3 +527,18 @@ def test_trim_discards_the_records_before_a_position(cli: Cli) -> None:
     assert cli.json("topic", "trim", "t", "0=1", "--yes") == {"topic": "t", "records": 1, "starts": {"0": 1}}
     assert cli.json("topic", "trim", "t", "-1", "--yes") == {"topic": "t", "records": 2, "starts": {"0": 3}}
     assert cli.json("topic", "describe", "t")["records"] == 1
+
+
+@pytest.mark.slow
+@pytest.mark.on_disk
+def test_trim_to_a_time_counts_and_removes_backdated_rows_unless_it_is_refused(cli: Cli) -> None:
+    with jjq.open(cli.store, maintenance=False) as store:
+        create_backdated(store)
+    cli.run("topic", "alter", "t", "--property", "delta.appendOnly=true")
+    refusal = cli.error("topic", "trim", "t", day(3).isoformat(), "--yes", code=2)
+    advised_offsets = re.findall(r"\b0=\d+", refusal)[-1]
+    assert cli.json("topic", "trim", "t", advised_offsets, "--yes")["records"] == 1
+    cli.run("topic", "alter", "t", "--property", "delta.appendOnly=false")
+    assert cli.json("topic", "trim", "t", day(3).isoformat(), "--yes")["records"] == 2
+    with jjq.open(cli.store, maintenance=False) as store:
+        assert numbers(store) == [30, 40, 31, 50]

@@ -27,8 +27,9 @@ def as_written_by_0_2_0(url):
 @pytest.mark.slow
 @pytest.mark.parametrize("waits", [True, ["billing", "work", "absent"]])
 def test_awaited_consumers_are_recreated_and_each_holds_retention(store, url, tmp_path, waits):
-    topic = history(store, retention_waits=waits, retention_segments=2)
+    topic = history(store, retention_segments=2)
     maintain(store)
+    store.alter_topic("t", retention_waits=waits)
     store.create_subscriber("t", "billing", start="earliest")
     store.channel("t", "work", create=True, start="earliest", max_attempts=2).close()
     history(store, "other", 1)
@@ -46,7 +47,22 @@ def test_awaited_consumers_are_recreated_and_each_holds_retention(store, url, tm
         with restored.channel("t", "work", max_attempts=2) as work:
             for delivery in work.receive(100):
                 delivery.ack()
+        if waits is not True:
+            assert maintain(restored).expired == 0
+            restored.alter_topic("t", retention_waits=["billing", "work"])
         assert maintain(restored).expired == 2
+
+
+@pytest.mark.slow
+def test_name_of_a_deleted_consumer_stays_released(store, url, tmp_path):
+    history(store, retention_waits=["billing", "absent"])
+    store.create_subscriber("t", "billing").close()
+    maintain(store)
+    store.delete_subscriber("billing")
+    maintain(store)
+    assert recovery.restore(url, tmp_path / "new", adopt=True).consumers == []
+    with jjq.open(tmp_path / "new") as restored:
+        assert [(reader["name"], reader["state"]) for reader in restored.stats()["readers"]] == [("absent", "missing")]
 
 
 def test_awaited_kafka_group_is_recreated_at_the_oldest_record(store, url, tmp_path):

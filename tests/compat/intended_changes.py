@@ -32,4 +32,6 @@ class IntendedChange(NamedTuple):
             parent[last_key] = self.new_value
 
 
-INTENDED_CHANGES: list[IntendedChange] = []
+INTENDED_CHANGES: list[IntendedChange] = [
+    IntendedChange("The logger `jjq.topics` is gone", "loggers", ("jjq.topics",), True, REMOVED),
+]

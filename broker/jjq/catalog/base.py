@@ -19,6 +19,7 @@ from jjq.catalog.history import HistoryCatalog
 from jjq.catalog.leases import inserted_id
 from jjq.catalog.meta_keys import Meta, MetaKey, Owner, keys_owned_by
 from jjq.catalog.objects import ObjectCatalog
+from jjq.catalog.released_names import forget_changed, release
 from jjq.catalog.rows import (
     MAX_OFFSET,
     Driver,
@@ -384,6 +385,7 @@ class Catalog:
                 self._add_partitions(tx, new_topic, range(row[2], new_topic.partitions), boot_id, prefix_max_ts)
                 tx.run("fill_cursors", topic_id=new_topic.id)
                 tx.run("fill_channel_partitions", topic_id=new_topic.id)
+            forget_changed(tx, topic_row(row), new_topic)
             versions.save_alteration(tx, topic_row(row), new_topic, topic_update(new_topic), self.driver.now_us())
 
     @transaction
@@ -466,6 +468,7 @@ class Catalog:
     @transaction
     def drop_subscriber(self, subscriber_id: str) -> bool:
         with self.driver.write(durable=True) as tx:
+            release(tx, "subscriber", subscriber_id)
             return drop_subscriber(tx, subscriber_id)
 
     def cursors(self, subscriber_id: str) -> dict[int, LogPosition]:

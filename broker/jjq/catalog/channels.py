@@ -28,6 +28,7 @@ from jjq.catalog.leases import (
     waiting_lease,
 )
 from jjq.catalog.meta_keys import Meta, Owner, keys_owned_by
+from jjq.catalog.released_names import release
 from jjq.catalog.rows import Driver, Statements, transaction
 from jjq.errors import ChannelNotFound, TopicDeleted
 from jjq.model import ChannelRow, LogPosition
@@ -113,6 +114,7 @@ class ChannelState:
         with self._driver.write(durable=True) as tx:
             if if_unused and tx.rows("channel_consumers", channel_id=self.id, now=0):
                 return False
+            release(tx, "channel", self.id)
             for name in ("drop_channel_leases", "drop_channel_consumers", "drop_channel_partitions"):
                 tx.run(name, channel_id=self.id)
             tx.run_many("drop_meta", keys_owned_by(Owner.CHANNEL, self.id))

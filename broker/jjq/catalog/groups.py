@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 from jjq.base.checks import counted, short_repr
 from jjq.catalog.continuations import numbered_by
+from jjq.catalog.released_names import release
 from jjq.catalog.retention import awaited_groups
 from jjq.catalog.rows import Driver, Statements, check_current, topic_row, transaction
 from jjq.errors import GroupBusy, GroupNotFound, InvalidArgument
@@ -163,6 +164,7 @@ class GroupCatalog:
         """Deletes a group's offsets in some partitions. `partitions` has topic names and numbers."""
         with self._scoped_driver(name).write(durable=True) as tx:
             _override_pending_offsets(tx, name, partitions)
+            release(tx, "group", name, only_in={topic for topic, _ in partitions})
             tx.run_many("drop_group_offset", [{"name": name, "topic": t, "partition": p} for t, p in partitions])
 
     @transaction
@@ -190,6 +192,7 @@ class GroupCatalog:
             if topic in (state := _parse_state(tx.row("group_state", name=name, now=now))).topics:
                 check_unused(name, state)
             pending_count = tx.run("override_held_offsets", name=name, topic=topic, partition=-1)
+            release(tx, "group", name, only_in={topic})
             if not tx.run("drop_group_offsets_in_topic", name=name, topic_id=topic_id) and not pending_count:
                 raise InvalidArgument(f"group {short_repr(name)} has no offsets in topic {topic!r}")
 
@@ -206,6 +209,7 @@ class GroupCatalog:
                 return False
             check_unused(name, state)
             tx.run("override_held_offsets", name=name, topic="", partition=-1)
+            release(tx, "group", name)
             tx.run("drop_offsets_of_group", name=name)
             tx.run("drop_group_state", name=name)
             return bool(tx.run("drop_group", name=name))

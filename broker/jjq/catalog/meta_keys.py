@@ -54,6 +54,7 @@ class Meta(enum.Enum):
     LAST_DEAD_OF_WRITER = "last dead writer {}", WRITER, KEEP, KEEP, KEEP
     SWITCHES = "follows {}", SUBSCRIBER, KEEP, KEEP, KEEP
     SEEKS = "seeks {}", SUBSCRIBER, DROP, DROP, KEEP  # it fences only open handles
+    RELEASED = "released {}", TABLE, KEEP, KEEP, KEEP  # see catalog/released_names.py
     # These hold offsets, which a repair may reuse.
     ASLEEP = "asleep:{}", SUBSCRIBER, KEEP, DROP, KEEP
     PROGRESS = "progress {}", WRITER, KEEP, DROP, KEEP

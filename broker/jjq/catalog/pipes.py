@@ -6,6 +6,7 @@ from dataclasses import asdict, dataclass
 from typing import Any, NamedTuple
 
 from jjq.catalog.meta_keys import Meta
+from jjq.catalog.released_names import release
 from jjq.catalog.rows import Driver, Statements, check_current, transaction
 from jjq.pipe_settings import PipeSettings
 
@@ -225,6 +226,7 @@ class PipeCatalog:
         with self._driver.scoped(pipe.scope).write(durable=True) as tx:
             if pipe.rebuild is None:
                 _leave_positions(tx, pipe.id)
+                release(tx, "pipe", pipe.id)
             for statement in ("drop_pipe_positions", "drop_pipe_rescues", "drop_pipe"):
                 tx.run(statement, id=pipe.id)
             tx.run("drop_meta", key=Meta.LAST_DEAD_OF_PIPE.key(pipe.id))

@@ -69,7 +69,6 @@ from jjq.storage.coordinator import Registration
 from jjq.storage.lifecycle import keeping_format
 from jjq.storage.objects import ObjectUpload
 from jjq.storage.stage_writer import check_description
-lazy from jjq.engine.maintenance.retention import warn_unknown_waits
 lazy from jjq.engine.maintenance.run import maintain
 lazy from jjq.engine.maintenance.vacuum import vacuum
 lazy from jjq.engine.redaction.restarts import redaction_steps
@@ -143,8 +142,6 @@ class Engine(Backend):
         topic = by_name(self.topic, alter)
         if "history" in settings or "properties" in settings:
             hidden_topics.reinstate_covered(self.context, topic.row)
-        if "retention_waits" in settings:
-            warn_unknown_waits(self.context.catalog, topic.row)
         return topic
 
     def delete_topic(self, name: str) -> None:

@@ -15,7 +15,7 @@ from jjq.catalog.uploads import Tiers
 from jjq.engine.channels.channel import all_channels
 from jjq.engine.consume import groups, subscriber_admin
 from jjq.engine.jobs.listing import EngineJobs
-from jjq.engine.jobs.readers import describe_readers
+from jjq.engine.jobs.readers import describe_missing, describe_readers
 from jjq.engine.maintenance.scheduler import last_run
 from jjq.engine.pipes.admin import EnginePipes
 from jjq.engine.swaps import hidden_topics
@@ -89,7 +89,9 @@ def stats(context: Context, topic: str | None = None, *, with_space: bool = True
         "maintenance": last_run(context),
     }
     broker_timed_topics = {handle.name for handle in handles.values() if handle.config.timestamps == "broker"}
-    return statistics | {"readers": describe_readers(context, statistics, jobs, broker_timed_topics)}
+    readers = describe_readers(context, statistics, jobs, broker_timed_topics)
+    waits = {handle.id: handle.config.retention_waits for handle in handles.values()}
+    return statistics | {"readers": readers + describe_missing(context, statistics, waits)}
 
 
 def save_small_batches(context: Context, rates: Mapping[str, int]) -> None:

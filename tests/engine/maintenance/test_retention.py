@@ -157,29 +157,16 @@ def test_retention_can_wait_for_all_consumers_but_not_deleted_ones(store: jjq.St
     assert [start(store, partition) for partition in range(2)] == [20, 20]
 
 
-def test_unknown_consumer_names_do_not_block_retention(store: jjq.Store) -> None:
-    store.create_topic("t", retention_segments=1, retention_waits=["nobody", "elsewhere"])
+def test_consumer_of_another_topic_does_not_stand_for_an_awaited_name(store: jjq.Store) -> None:
+    store.create_topic("t", retention_segments=1, retention_waits=["elsewhere"])
     store.create_topic("u")
-    store.create_subscriber("u", "elsewhere")
+    store.create_subscriber("u", "elsewhere").close()
     fill(store)
-    assert expire(store).expired == 4
-
-
-def test_unknown_consumer_name_causes_a_warning(store: jjq.Store, caplog: pytest.LogCaptureFixture) -> None:
-    store.create_topic("t", retention_segments=1, retention_waits=["billing"])  # no consumer can exist yet
-    assert not caplog.messages
-    fill(store)
-    expire(store)
-    assert ["'billing'" in each for each in caplog.messages] == [True]
-    caplog.clear()
-    store.create_subscriber("t", "billing")
-    store.channel("t", "work", create=True)
-    store.alter_topic("t", retention_waits=["billing", "work"])
-    assert not caplog.messages
-    store.alter_topic("t", retention_waits=["billing", "wrok"])
-    assert ["'wrok'" in each for each in caplog.messages] == [True]
-    store.alter_topic("t", retention_segments=2)
-    assert len(caplog.messages) == 1
+    assert expire(store).expired == 0
+    store.delete_subscriber("elsewhere")
+    report = expire(store)
+    assert report.expired == 0
+    assert mentions(report.waiting[0], "missing", "elsewhere")
 
 
 def test_a_channel_is_waited_for_until_its_records_are_acknowledged(store: jjq.Store) -> None:

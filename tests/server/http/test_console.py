@@ -210,6 +210,12 @@ def test_alert_names_the_topic_with_small_batches(console: Console, store: jjq.S
     console.see("#alerts", "linger.ms in the Kafka producers of these topics (1): orders")
 
 
+def test_alert_names_a_missing_consumer(console: Console, store: jjq.Store) -> None:
+    store.alter_topic("orders", retention_waits=["biling"])
+    console.open("topic/orders/consumers")
+    console.see("#alerts", "(1): orders/biling")
+
+
 def test_channel_controls_and_alerts(console: Console, store: jjq.Store) -> None:
     with store.channel("orders", "workers") as channel:
         channel.receive(4)

@@ -50,3 +50,31 @@ SELECT channel_id, partition, MIN(start_offset) AS lowest FROM channel_leases
 WHERE channel_id IN (SELECT id FROM channels WHERE :topic_id IN ('', topic_id)) GROUP BY channel_id, partition
 ) l ON l.channel_id = ch.id AND l.partition = p.partition WHERE :topic_id IN ('', ch.topic_id)
 ORDER BY 3 DESC, 4
+
+-- name: topics_of_subscriber
+-- This statement and the next three give the topic and name of a consumer that is about to be deleted.
+SELECT topic_id, name FROM subscribers WHERE id = :id
+
+-- name: topics_of_channel
+SELECT topic_id, name FROM channels WHERE id = :id
+
+-- name: topics_of_pipe
+SELECT source_id, name FROM pipes WHERE id = :id
+
+-- name: topics_of_group
+SELECT DISTINCT topic_id, group_name FROM group_offsets WHERE group_name = :id
+
+-- name: add_released_name
+-- One statement, because the deletions of different groups and pipes do not exclude each other.
+INSERT INTO meta (key, value) VALUES (:key, :name)
+ON CONFLICT (key) DO UPDATE SET value = meta.value || ' ' || excluded.value
+
+-- name: released_names
+SELECT key, value FROM meta WHERE key > 'released ' AND key < 'released!'
+
+-- name: consumer_names
+-- In one topic or, for '', in all.
+SELECT topic_id, name FROM subscribers WHERE :topic_id IN ('', topic_id)
+UNION SELECT topic_id, name FROM channels WHERE :topic_id IN ('', topic_id)
+UNION SELECT source_id, name FROM pipes WHERE :topic_id IN ('', source_id)
+UNION SELECT topic_id, group_name FROM group_offsets WHERE :topic_id IN ('', topic_id)

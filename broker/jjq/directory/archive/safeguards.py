@@ -14,16 +14,18 @@ from typing import Any
 from jjq.base import filesystem
 from jjq.base.clock import now_us
 from jjq.catalog.base import Catalog
+from jjq.catalog.released_names import awaited_names, read_released, save_released
 from jjq.catalog.retention import awaited_groups
 from jjq.directory import layout
-from jjq.model import EPHEMERAL, ChannelRow, GroupOffset, LogPosition, SubscriberRow, TopicRow
+from jjq.model import EPHEMERAL, ChannelRow, GroupOffset, LogPosition, SubscriberRow, TopicRow, is_hidden
 from jjq.system import files
 
 
 def describe(root: Path, catalog: Catalog, topics: Collection[TopicRow]) -> dict[str, dict[str, Any]]:
     """Returns the fields to add to each archived topic file, by topic ID.
 
-    The fields say whether the store has access tokens, and which consumers and groups retention waits for.
+    The fields say whether the store has access tokens, which consumers and groups retention waits for, and which
+    awaited names were released.
     """
     has_tokens = filesystem.exists(root / layout.TOKENS)
     waits_by_topic = {topic.id: _retention_waits(topic) for topic in topics}
@@ -34,7 +36,13 @@ def describe(root: Path, catalog: Catalog, topics: Collection[TopicRow]) -> dict
         is_awaited = names if isinstance(names, bool) else row.name in names
         if is_awaited and not row.name.endswith(EPHEMERAL):
             consumers[row.topic_id].append(asdict(row) | {"is_channel": isinstance(row, ChannelRow)})
-    fields_by_topic = {topic_id: {"has_tokens": has_tokens, "awaited": rows} for topic_id, rows in consumers.items()}
+    fields_by_topic: dict[str, dict[str, Any]] = {
+        topic_id: {"has_tokens": has_tokens, "awaited": rows} for topic_id, rows in consumers.items()
+    }
+    naming_topics = [topic for topic in topics if awaited_names(topic) and not is_hidden(topic.name)]
+    for topic_id, released_names in read_released(catalog.driver, naming_topics).items():
+        if released_names:
+            fields_by_topic[topic_id]["released"] = released_names
     for group in awaited_groups(catalog.driver, waits_by_topic):
         if group.partition == 0:
             groups.setdefault(group.topic_id, []).append(group.name)
@@ -57,6 +65,9 @@ def recreate_awaited(catalog: Catalog, topic: TopicRow, topic_file: Mapping[str,
     start_positions = {
         row.partition: LogPosition(row.start_offset, row.lineage) for row in catalog.partitions(topic.id)
     }
+    if "released" in topic_file:
+        with catalog.driver.write(durable=True) as tx:
+            save_released(tx, topic, topic_file["released"])
     descriptions = []
     for consumer in topic_file["awaited"] if "awaited" in topic_file else _placeholder_consumers(catalog, topic):
         if consumer["is_channel"]:

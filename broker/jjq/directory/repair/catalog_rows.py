@@ -9,6 +9,7 @@ import pyarrow as pa
 
 from jjq.base.clock import now_us
 from jjq.catalog.base import Catalog
+from jjq.catalog.released_names import drop_lost_releases
 from jjq.catalog.rows import (
     PartitionRow,
     Positions,
@@ -150,6 +151,7 @@ def carry_over(older_catalog: Catalog, catalog: Catalog, move: Callable[[Stateme
             "drop_lost_changed_blocks",
         ):
             tx.run(statement)
+        drop_lost_releases(tx)
         # A later draft may have got the ID of one that was discarded after the backup.
         draft_ids = [row.id for row in older_catalog.topics() if row.name.startswith(DRAFT_PREFIX)]
         tx.run_many("drop_changed_blocks", [{"topic_id": draft_id} for draft_id in draft_ids])

@@ -152,7 +152,8 @@ class DirectoryRepair:
     def _recreate_awaited_consumers(self, catalog: Catalog) -> None:
         """Recreates the consumers that retention waits for.
 
-        Retention ignores consumers that do not exist, so it would drop records that the lost consumers had not read.
+        Without them, retention could drop records that they had not read: it waits for all consumers only while there
+        are any, and the catalog's backup may call a name released that a later consumer had again.
         """
         for topic in catalog.topics():
             self.report.notes += [

@@ -6,6 +6,7 @@ from typing import Any
 
 from jjq.api.jobs import ReaderStats
 from jjq.catalog.job_list import QueryFailure
+from jjq.catalog.retention import Waits, missing_consumers
 from jjq.engine.jobs.channel_waiting import channel_waiting_seconds
 from jjq.engine.jobs.rule import RECENT_DEAD_LETTER_S, judge_lag
 from jjq.engine.jobs.status import MeasuredJob
@@ -35,6 +36,10 @@ _STOPPED_FEED_MESSAGE = (
     "rows again; either the earlier rows are no longer kept, which a longer `history` prevents, or the columns or key "
     "have changed"
 )
+_MISSING_MESSAGE = (
+    "topic {0!r} keeps all its records for this name in its retention_waits, but has no such consumer; start the "
+    "consumer, or correct the names with `jjq topic alter {0} --retention-waits NAMES`"
+)
 _DENIED_MESSAGE = (
     "a query with this subscriber has read further, but does not move it, because it belongs to an earlier job; if "
     "that job has ended, run the `jjq writer retire` in the query's log, and otherwise give the query another subscriber"
@@ -58,7 +63,7 @@ class _ReaderStatus:
     replaced_sources: Sequence[str | None] = ()
     could_use_feed: bool = False
     stopped_feeds: Sequence[str] = ()
-    halt: str | None = None  # paused, stopped or delayed
+    halt: str | None = None  # paused, stopped, delayed or missing
     halt_reason: str | None = None
     warnings: Sequence[str] = ()
     waiting_s: float = 0.0
@@ -130,6 +135,18 @@ def describe_readers(
     for reader, seconds in zip(owners, waiting_seconds(context, backlogs), strict=True):
         reader.waiting_s = max(reader.waiting_s, seconds)
     return [reader.to_entry() for reader in readers]
+
+
+def describe_missing(context: Context, stats: Mapping[str, Any], waits: Mapping[str, Waits]) -> list[ReaderStats]:
+    """Returns a status for each name in `waits`, which is keyed by topic ID, that holds records without a consumer."""
+    record_counts = {topic["id"]: topic["records"] for topic in stats["topics"]}
+    entries = []
+    for topic, name in missing_consumers(context.catalog.driver, waits):
+        reader = _new_status("consumer", topic.name, name, record_counts.get(topic.id, 0))
+        reader.halt = "missing"
+        reader.halt_reason = _MISSING_MESSAGE.format(topic.name)
+        entries.append(reader.to_entry())
+    return entries
 
 
 def _job_status(measured_job: MeasuredJob) -> _ReaderStatus:

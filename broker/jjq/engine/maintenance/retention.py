@@ -1,13 +1,12 @@
 """Drops the segments that a topic's retention settings no longer keep."""
 
 import functools
-import logging
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
 from jjq.base.checks import counted
 from jjq.catalog.base import Catalog
-from jjq.catalog.retention import RetentionFloor, awaited_groups
+from jjq.catalog.retention import RetentionFloor
 from jjq.catalog.rows import Statements, topic_row
 from jjq.config import TopicConfig
 from jjq.engine.swaps.inherited_retention import select_expiring_topics
@@ -15,8 +14,6 @@ from jjq.model import TopicRow, visible_name
 from jjq.reports import MaintenanceReport
 from jjq.storage.reader import LOST
 from jjq.storage.upkeep import ExpiredSegments
-
-log = logging.getLogger("jjq.topics")
 
 
 def has_limit(config: TopicConfig) -> bool:
@@ -72,24 +69,4 @@ def drop(
                 f"{topic.name} partition {expiry.partition}: keeping {counted(retained_count, 'expired segment')} for "
                 f"{floor.consumer}, which is at offset {floor.offset}"
             )
-    if dropped_segments:
-        warn_unknown_waits(catalog, topic)
     return bool(dropped_segments)
-
-
-def warn_unknown_waits(catalog: Catalog, topic: TopicRow) -> None:
-    """Warns about unknown names in `retention_waits`. They are allowed, since the consumer may be created later."""
-    waits = topic.settings.retention_waits
-    if isinstance(waits, bool):
-        return
-    consumer_names = {
-        consumer.name for consumer in catalog.subscribers() + catalog.channels() if consumer.topic_id == topic.id
-    }
-    consumer_names |= {group.name for group in awaited_groups(catalog.driver, {topic.id: waits})}
-    for name in waits:
-        if name not in consumer_names:
-            log.warning(
-                "topic %r has no subscriber, channel or group %r; retention_waits ignores that name until it has one",
-                topic.name,
-                name,
-            )

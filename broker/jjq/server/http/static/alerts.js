@@ -24,7 +24,7 @@ const pipeWarning = ({ name, source, warnings }) => (
   element("li", {}, "Pipe ", topicLink(source, "pipes", name), ` warns: ${warnings.join("; ")}`)
 );
 
-const readerLabel = (reader) => (["channel", "subscriber"].includes(reader.kind) ? reader.id : reader.name);
+const readerLabel = (reader) => (["channel", "subscriber", "consumer"].includes(reader.kind) ? reader.id : reader.name);
 
 // A Spark query or Delta export has no page, but is listed in the overview.
 const readerLink = (reader) => element("a", { href: readerHash(reader) ?? "#/" }, readerLabel(reader));
@@ -50,6 +50,7 @@ export function showAlerts({ topics, subscribers, channels, groups, pipes, jobs 
     pipes.filter((pipe) => pipe.warnings.length).slice(0, MAX_NAMES).map(pipeWarning),
     readerAlert("Failed Spark queries", readers.filter((reader) => hasProblem(reader, "failed"))),
     readerAlert("More than ten minutes behind", readers.filter((reader) => reader.state === "behind")),
+    readerAlert("Missing consumers that retention waits for", readers.filter((reader) => reader.state === "missing")),
     readerAlert("Jobs whose unread records were deleted", jobs.filter((job) => job.lost)),
     alertFor(
       "Small batches keep a broker busy; raise linger.ms in the Kafka producers of these topics",

@@ -4,6 +4,7 @@ import { groupHash, topicHash } from "./routes.js";
 
 const KINDS = {
   query: "Spark query", export: "Delta export", pipe: "Pipe", subscriber: "Subscriber", channel: "Channel", group: "Kafka group",
+  consumer: "Consumer",
 };
 
 export const readerKind = (reader) => KINDS[reader.kind] ?? reader.kind;

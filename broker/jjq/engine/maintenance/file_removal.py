@@ -6,7 +6,6 @@ from collections.abc import Collection, Iterator
 from jjq.catalog import versions
 from jjq.catalog.meta_keys import Meta
 from jjq.catalog.rows import MAX_OFFSET
-from jjq.config import has_bases
 from jjq.engine import topics
 from jjq.engine.maintenance.run import Maintenance
 from jjq.engine.swaps import hidden_topics
@@ -60,7 +59,7 @@ class FileRemoval:
         self._topic_ids.update(row.state.topic_id for row in versions.find(catalog.driver, topic.table_id, None, None))
         dead_rows = catalog.driver.rows("dead_upload_rows")
         self._object_keys = {packs.object_of(key) for key, _ in dead_rows if packs.topic_of(key) in self._topic_ids}
-        if not has_bases(topic.config):
+        if not topic.has_bases:
             # An object that the log still had within the period has no such row, and a backup may need it.
             recent_keys = (key for key, died_at in dead_rows if died_at > self._cutoff)
             recent_objects = {packs.object_of(key) for key in recent_keys if packs.topic_of(key) == topic.id}

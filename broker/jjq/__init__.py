@@ -86,7 +86,16 @@ if _typing.TYPE_CHECKING:  # noqa: TID251 - lazy imports would bypass the guard 
         WriterInfo,
     )
     from jjq.pipe_settings import PipeInfo
-    from jjq.reports import BrokerInfo, DeltaExport, LostRange, MaintenanceReport, Problem, RepairReport, VerifyReport
+    from jjq.reports import (
+        BrokerInfo,
+        DeltaExport,
+        LostRange,
+        MaintenanceReport,
+        Problem,
+        RepairReport,
+        VacuumReport,
+        VerifyReport,
+    )
     from jjq.store import Store, connect
     from jjq.store import open_store as open  # noqa: A004 - used as jjq.open
 else:
@@ -170,6 +179,7 @@ __all__ = [
     "TopicOffsets",
     "TopicReader",
     "Unauthorized",
+    "VacuumReport",
     "VerifyReport",
     "Version",
     "WriterConflict",

@@ -25,7 +25,7 @@ _NAMES_BY_MODULE = {
     "model": "ChannelCounts Commit ConsumerInfo ObjectInfo PartitionLag PartitionOffsets Position PositionRange "
     "Positions Record SegmentInfo Slice StagedFile TopicOffsets WriterInfo",
     "pipe_settings": "PipeInfo",
-    "reports": "BrokerInfo DeltaExport LostRange MaintenanceReport Problem RepairReport VerifyReport",
+    "reports": "BrokerInfo DeltaExport LostRange MaintenanceReport Problem RepairReport VacuumReport VerifyReport",
     "store": "Store connect",
 }
 # Public name: its module, and its name there.

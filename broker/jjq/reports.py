@@ -1,8 +1,8 @@
-"""Results and progress reporting of verification, maintenance and repair."""
+"""Results and progress reporting of verification, maintenance, vacuums and repair."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field
-from typing import Any
+from typing import Any, TypedDict
 
 from jjq.base.checks import counted, format_bytes
 from jjq.base.clock import format_iso
@@ -316,3 +316,30 @@ class DeltaExport:
     seconds: float
     lag_records: int
     lag_seconds: float
+
+
+class VacuumCopy(TypedDict):
+    """An entry of `VacuumReport.copies`. Of a copy that the caller may not see, it has only the kind."""
+
+    topic: str
+    kind: str  # query_target, table, dead_letters or delta_export
+    location: str | None  # of an export
+    command: str | None
+    delete_command: str | None  # for a topic that still has the rows as current ones; the caller fills in CONDITION
+
+
+@dataclass(frozen=True, slots=True)
+class VacuumReport:
+    """The result of `Store.vacuum`. `hours` is the period that it applied.
+
+    `copies` has the topics and exports downstream, in the order in which to erase them, each with the `command` for that.
+    `stranded` names the readers that `force` has overridden.
+    """
+
+    topic: str
+    hours: float
+    copies: list[VacuumCopy]
+    stranded: list[str]
+
+    def to_dict(self) -> dict[str, Any]:
+        return asdict(self)

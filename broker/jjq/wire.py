@@ -25,7 +25,7 @@ from jjq.classes.json_dicts import RowWithJson, with_json_names
 from jjq.errors import InvalidArgument, JjqError, ProtocolMismatch
 from jjq.model import ChannelRow, Record, Slice
 
-PROTOCOL = 2  # raise it when a message changes; clients and brokers work together only if their numbers are equal
+PROTOCOL = 3  # raise it when a message changes; clients and brokers work together only if their numbers are equal
 PORT = 4750
 TOKEN_HEADER = "authorization"  # noqa: S105 - as in HTTP: `Bearer <token>`
 # A staged write may have these extra columns.

@@ -12,7 +12,7 @@ NAMES = [
     "RegistryUnavailable", "RepairReport", "SchemaMismatch", "SegmentInfo", "Slice", "Stage", "StagedFile", "StagedFileMissing", "StaleChange", "Store",
     "StoreClosed", "StoreError", "StoreFormat", "StoreNotFound", "StoreReadOnly", "Subscriber", "SubscriberBusy",
     "SubscriberExists", "SubscriberNotFound", "TooManyRequests", "Topic", "TopicConfig", "TopicDeleted", "TopicExists",
-    "TopicFull", "TopicInUse", "TopicNotFound", "TopicOffsets", "TopicReader", "Unauthorized", "VerifyReport", "Version", "WriterConflict",
+    "TopicFull", "TopicInUse", "TopicNotFound", "TopicOffsets", "TopicReader", "Unauthorized", "VacuumReport", "VerifyReport", "Version", "WriterConflict",
     "WriterInfo", "connect", "open",
 ]  # fmt: skip
 

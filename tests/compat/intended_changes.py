@@ -32,6 +32,22 @@ class IntendedChange(NamedTuple):
             parent[last_key] = self.new_value
 
 
+_PROTOCOL_STEP = "The protocol's number is now 3"
+_VACUUM_STEP = "A vacuum returns a report"
+_VACUUM_REQUEST = 'POST /api/topics/stock/vacuum json {"hours": 0}'
+
 INTENDED_CHANGES: list[IntendedChange] = [
     IntendedChange("The logger `jjq.topics` is gone", "loggers", ("jjq.topics",), True, REMOVED),
+    IntendedChange(_PROTOCOL_STEP, "flight", ("hello", "protocol"), 2, 3),
+    IntendedChange(_PROTOCOL_STEP, "flight", ("missing topic", "failed", "protocol"), 2, 3),
+    IntendedChange(_PROTOCOL_STEP, "flight", ("unknown action", "failed", "protocol"), 2, 3),
+    IntendedChange(_VACUUM_STEP, "embedded", ("vacuum",), None, {"topic": "current", "hours": 0, "copies": []}),
+    IntendedChange(_VACUUM_STEP, "remote", ("vacuum",), None, {"topic": "current", "hours": 0, "copies": []}),
+    IntendedChange(
+        _VACUUM_STEP,
+        "http",
+        (_VACUUM_REQUEST,),
+        {"status": 204, "type": "", "headers": {}, "body": ""},
+        {"status": 200, "type": "application/json", "body": {"topic": "stock", "hours": 0.0, "copies": []}},
+    ),
 ]

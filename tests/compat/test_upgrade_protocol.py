@@ -10,6 +10,7 @@ import pytest
 from pyarrow import flight
 
 import jjq
+from jjq import wire
 from tests.compat.harness import V0_1, V0_17, run_cli
 from tests.support.brokers import NO_CHILDREN
 from tests.support.flight import RunningServer, code_of, failure
@@ -165,7 +166,7 @@ def test_own_client_with_a_session_works_once_it_sends_the_number(tmp_path):
         topic_id = act(port, "create_topic", body)["id"]
     with contextlib.closing(RunningServer(tmp_path)) as server:
         assert code_of(failure(lambda: act(server.port, "topic", body))) == "protocol_mismatch"
-        body["args"]["protocol"] = 2
+        body["args"]["protocol"] = wire.PROTOCOL
         assert act(server.port, "topic", body)["id"] == topic_id
 
         # Without a session, it needs no number.

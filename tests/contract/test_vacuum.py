@@ -7,11 +7,18 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.engine.maintenance import splitting, vacuum
+from jjq.engine.maintenance import splitting, vacuum, vacuum_readers
 from jjq.recovery import repair
+from tests.support.job_commits import backdated
 from tests.support.tables import files_with, read_log
 
 SCHEMA = {"id": int, "name": str}
+FILES = "delta.deletedFileRetentionDuration"
+
+
+@pytest.fixture(autouse=True)
+def _no_wait_for_readers(monkeypatch):
+    monkeypatch.setattr(vacuum_readers, "READER_WAIT_S", 0.0)
 
 
 def create(store, name="t", **settings):
@@ -211,6 +218,60 @@ def test_lagging_consumers_are_named_and_nothing_changes(store):
 
 
 @pytest.mark.slow
+def test_force_overrides_every_kind_of_consumer(store):
+    topic = store.create_topic("t", cleanup_policy="compact", sync="none", retention_waits=True)
+    topic.push_many([b'{"a": 1}', b'{"a": 2}', b'{"a": 3}'], keys=["1", "1", "2"])
+    store.create_subscriber("t", "report").close()
+    store.channel("t", "work", create=True).close()
+    store.reset_group("audit", "earliest", topic="t", create=True)
+    store.create_pipe("t", "table", name="decode")
+
+    report = store.vacuum("t", 0, force=True)
+
+    assert report.stranded == ["channel 'work'", "group 'audit'", "pipe 'decode'", "subscriber 'report'"]
+    assert len(read_log(topic)) == 0
+
+
+@pytest.mark.parametrize(
+    ("settings", "hours"),
+    [
+        ({}, 168),
+        ({"history": "1 day"}, 168),
+        ({"history": "30 days"}, 720),
+        ({"history": "30 days", "properties": {FILES: "interval 2 days"}}, 48),
+        ({"properties": {FILES.lower(): "30 minutes"}}, 0.5),
+        ({"properties": {FILES: "interval 0 hours"}}, 0),
+    ],
+)
+@pytest.mark.parametrize("key", ["id", None])
+@pytest.mark.sampled(4, fast=2, each="key")
+def test_default_period_is_that_of_delta_lake(store, key, settings, hours):
+    create(store, key=key, **settings)
+    assert store.vacuum("t").hours == hours
+
+
+@pytest.mark.slow
+@pytest.mark.embedded
+@pytest.mark.parametrize("key", ["id", None])
+def test_vacuum_without_hours_erases_only_before_the_table_period(store, directory, key):
+    with backdated(minutes=180):
+        push(create(store, key=key, properties={FILES: "interval 2 hours"}), ann=1, bob=2, cy=3)
+        store.delete_rows("t", "id = 1")
+    with backdated(minutes=60):
+        store.delete_rows("t", "id = 2")
+    store.vacuum("t")
+    assert files_with(directory, b"<ann>") == []
+    assert files_with(directory, b"<bob>") != []
+
+
+def test_period_that_is_no_interval_is_refused(store):
+    create(store, properties={FILES: "interval 1 month"})
+    with pytest.raises(jjq.InvalidArgument):
+        store.vacuum("t")
+    assert store.vacuum("t", 720).hours == 720
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("remedy", ["revive", "discard"])
 def test_channel_with_a_dead_letter_is_named(store, remedy):
     topic = create(store, key="id")
@@ -311,8 +372,10 @@ def test_repeat_finishes_an_interrupted_vacuum(store, directory, vacuum_until, m
 
 def test_bad_arguments_are_refused(store):
     create(store, key="id", ephemeral=True)
-    for hours in (-1, "7", None, True, float("nan"), 0):
+    for hours in (-1, "7", True, float("nan"), 0):
         with pytest.raises(jjq.InvalidArgument):
             store.vacuum("t", hours)
+    with pytest.raises(jjq.InvalidArgument):
+        store.vacuum(create(store, "plain").name, 0, force="yes")
     with pytest.raises(jjq.TopicNotFound):
         store.vacuum("missing", 0)

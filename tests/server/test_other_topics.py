@@ -9,6 +9,7 @@ import pytest
 
 import jjq
 from tests.support.brokers import create_token_secret, serving
+from tests.support.job_commits import backdated, commit_query, offsets_in, record_export
 
 NARROW, WIDE = pa.schema({"n": pa.int32()}), pa.schema({"n": pa.int64(), "note": pa.string()})
 
@@ -138,3 +139,44 @@ def test_a_correction_needs_the_rights_of_its_reads_and_writes(local, remote):
             with pytest.raises(jjq.Forbidden):
                 call(name, argument)
         assert topic.describe()["records"] == 1
+
+
+@pytest.mark.slow
+def test_vacuum_names_no_hidden_reader_or_copy(tmp_path):
+    token = create_token_secret(tmp_path / "store", "owner", admin="jobs*")
+    with serving(tmp_path / "store") as broker, jjq.open(broker.store, maintenance=False) as local:
+        broker.token = token
+        with backdated():  # so that the vacuum does not wait for the jobs
+            topic = local.create_topic("jobs", schema=NARROW, key="n")
+            topic.push_many([{"n": 1}, {"n": 1}])
+            commit_query(local, "payroll-job", [offsets_in(topic, 1)], ["payroll"])
+            commit_query(local, "copy", [offsets_in(topic, 1)], ["jobs-copy"])
+        record_export(local, "payroll", "/payroll-lake")
+        with local.channel("jobs", "work", create=True, dead_letter="payroll-dead") as channel:
+            for delivery in channel.receive(2, timeout=30):
+                delivery.reject()
+        users = ["channel 'work'", "query 'copy'", "query (hidden)"]
+
+        with jjq.connect(broker.flight, token=token) as remote:
+            with pytest.raises(jjq.TopicInUse) as refusal:
+                remote.vacuum("jobs", 0)
+            status, error_text = http(broker, "POST", "/api/topics/jobs/vacuum", {"hours": 0})
+            report = remote.vacuum("jobs", 0, force=True)
+        assert (refusal.value.details["users"], status, report.stranded) == (users, 409, users)
+        assert [copy["topic"] for copy in report.copies].count("(hidden)") == 3
+        assert "payroll" not in f"{refusal.value} {refusal.value.details} {error_text} {report}"
+
+        status, text = http(broker, "POST", "/api/topics/jobs/vacuum", {"hours": 0, "force": True})
+        assert (status, json.loads(text)["copies"]) == (200, report.copies)
+        assert json.loads(http(broker, "POST", "/api/topics/jobs/vacuum", {})[1])["hours"] == 168
+
+
+def test_malformed_state_of_a_stream_is_refused(local, remote):
+    topic = local.create_topic("jobs-streamed")
+    local.create_subscriber(topic.name, "stream").close()
+    position = {"id": topic.id, "version": None, "offsets": [[0, -1, 0]]}
+    for stream in (7, "{", "{}", json.dumps({"kind": "feed", "partitions": None, "position": position})):
+        with pytest.raises(jjq.InvalidArgument):
+            remote.backend.connection.act(
+                "set_following", topic_id=topic.id, subscriber="stream", follows=True, stream=stream
+            )

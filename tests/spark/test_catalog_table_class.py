@@ -408,6 +408,23 @@ def test_optimize_merges_files_and_other_maintenance_warns_once(spark, store, jj
     assert stored(store, "t") == [(number,) for number in range(43)]
 
 
+def test_vacuum_waits_for_a_running_feed_and_names_its_target(spark, store, tmp_path):
+    store.create_topic("silver", schema=store.topic("log").schema, key="id")
+    changes = spark.readStream.table("jjq.`log$feed`").selectExpr("id", "name", "_change_type = 'delete' AS _deleted")
+    query = changes.writeStream.toTable("jjq.changes.silver", checkpointLocation=str(tmp_path / "checkpoint"))
+    try:
+        query.processAllAvailable()
+        store.delete_rows("log", "id = 1")
+        copies = Table.forName(spark, "jjq.log").vacuum(0).collect()
+        assert sorted(store.topic("silver").table()["id"].to_pylist()) == [2, 3]
+        assert [(copy.topic, copy.command) for copy in copies] == [("silver", "jjq topic vacuum silver --hours 0")]
+        store.topic("log").push({"id": 4, "name": "new"})
+        query.processAllAvailable()
+    finally:
+        query.stop()
+    assert sorted(store.topic("silver").table()["id"].to_pylist()) == [2, 3, 4]
+
+
 @pytest.mark.parametrize("name", ["users", "log"])
 def test_vacuum_applies_its_period(spark, store, name):
     table = Table.forName(spark, f"jjq.{name}")

@@ -22,6 +22,7 @@ class Query:
     def __init__(self, store, checkpoint: Path, sources, *, is_legacy=False, knows_id=True, task=0, **sink_options):
         self.checkpoint = checkpoint
         self._task = task
+        self._transform = lambda batch: batch
         self._sink = sink(store, **{"topic": "out", "checkpointLocation": checkpoint} | sink_options)
         reader_class = LegacyStreamReader if is_legacy else AdapterStream
         self._readers = []
@@ -38,6 +39,11 @@ class Query:
             for reader in self._readers:
                 reader.query_id = self.id
         self.batch = len(list((checkpoint / "commits").iterdir()))
+
+    def transform(self, function, schema):
+        """Make the query apply a function to each batch of rows, whose result has this Spark schema."""
+        self._transform = function
+        self._schema = schema
 
     def log_offsets(self):
         """Choose the micro-batch's ends, unless a former run has. Returns False if there is nothing to read."""
@@ -61,7 +67,7 @@ class Query:
         self.rows = []
         for reader, start, end in zip(self._readers, self._starts(), self._logged(self.batch), strict=True):
             for task in reader.partitions(start, end):
-                self.rows.extend(reader.read(task))
+                self.rows.extend(map(self._transform, reader.read(task)))
         properties = {"sql.streaming.queryId": self.id, "streaming.sql.batchId": str(self.batch)}
         writer = self._sink.streamWriter(self._schema, False)
         with _TASK_CONTEXT:

@@ -17,6 +17,7 @@ from jjq.format.requests import Append, TopicAppend
 from jjq.format.statistics import Bounds, ColumnTest, Outline
 from jjq.history.continuation import CopiedPartition
 from jjq.history.failovers import Failover
+from jjq.history.stream_state import StreamState
 from jjq.history.swap_record import BackdatedRange
 from jjq.history.versions import FeedPage, ReplacedBy, Version, WriteDetails
 from jjq.model import (
@@ -242,8 +243,11 @@ class TopicLog(DefinitionSource, Protocol):
         With `if_carried`, a partition's range applies only if the swap carries over records, which go before it.
         """
 
-    def set_following(self, subscriber: str, follows: bool) -> None:
-        """Lets a replacement move a subscriber to the new topic, instead of raising TopicInUse."""
+    def set_following(self, subscriber: str, follows: bool, stream: StreamState | None) -> None:
+        """Lets a replacement move a subscriber to the new topic, instead of raising TopicInUse.
+
+        `stream` describes the Spark stream that moves the subscriber.
+        """
 
     def read_range(self, start: Any, end: Any, **selection: Any) -> tuple[dict[int, int], pa.RecordBatchReader] | None:
         """Lets a backend plan a whole `Topic.read` in one round trip. None leaves the planning to `Topic`.

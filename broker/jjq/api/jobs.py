@@ -2,7 +2,7 @@
 
 import json
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from jjq.errors import Forbidden, JjqError, StoreReadOnly, TopicDeleted
@@ -11,6 +11,9 @@ _log = logging.getLogger("jjq.topic")
 
 type JobStats = dict[str, Any]  # an entry of `stats()["jobs"]`; docs/reference/job-status.md lists its keys
 type ReaderStats = dict[str, Any]  # an entry of `stats()["readers"]`, which the same page describes
+type MaySee = Callable[[Collection[str], Collection[str]], bool]  # a reader with these source and target topics
+
+HIDDEN_NAME = "(hidden)"  # in place of a name that the caller may not see; no topic can have it
 
 
 class ExportRun(NamedTuple):
@@ -21,6 +24,7 @@ class ExportRun(NamedTuple):
     ends: Sequence[int]  # by partition
     redacted_at: int
     version: int
+    starts: Sequence[int] = ()
 
 
 class QuerySource(NamedTuple):
@@ -32,7 +36,7 @@ class QuerySource(NamedTuple):
 
 
 class Jobs(Protocol):
-    """The store's list of jobs. It only describes them, and never delays retention or a correction."""
+    """The store's list of jobs. A vacuum waits for them, but retention and corrections do not."""
 
     def all(self, topic: str | None) -> list[JobStats]:
         """Lists the jobs that are not retired, or only those that read or write a topic."""
@@ -74,6 +78,15 @@ def topics_of(job: JobStats | ReaderStats) -> set[str]:
     if job["dead_letter"] is not None:
         names.add(job["dead_letter"])
     return names
+
+
+def reader_topics(reader: JobStats | ReaderStats) -> tuple[list[str], list[str]]:
+    """Returns the sources and the targets that decide who may see a reader."""
+    sources = [source["topic"] for source in reader["sources"] if source["topic"] is not None]
+    targets = list(reader["targets"])
+    if reader["kind"] == "query" and reader["dead_letter"] is not None:  # a query writes there with its own token
+        targets.append(reader["dead_letter"])
+    return sources, targets
 
 
 def kafka_topics_in(source_offsets: str) -> list[str]:

@@ -46,6 +46,7 @@ from jjq.format.projection import output_schema
 from jjq.format.requests import MorePartitions
 from jjq.format.sealed import BATCH_BYTES
 from jjq.history.continuation import CopiedPartition
+from jjq.history.stream_state import StreamState
 from jjq.history.swap_record import BackdatedRange
 from jjq.history.versions import Version, WriteDetails, check_statement_id
 from jjq.model import (
@@ -535,8 +536,8 @@ class Topic(HidesInternals, TableSource, PushTarget, ProcessBound):
     def note_backdated(self, spans: Sequence[BackdatedRange], if_carried: bool = False) -> None:
         self._log.note_backdated(spans, if_carried)
 
-    def set_following(self, subscriber: str, follows: bool) -> None:
-        self._log.set_following(subscriber, follows)
+    def set_following(self, subscriber: str, follows: bool, stream: StreamState | None = None) -> None:
+        self._log.set_following(subscriber, follows, stream)
 
     def change_feed(
         self,

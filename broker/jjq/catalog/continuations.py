@@ -65,22 +65,38 @@ def needs_handover(consumer_id: str) -> bool:
     return consumer_id[12:13] == "9"
 
 
+class UnfinishedOffset(NamedTuple):
+    """The first offset that a consumer has not finished in a partition."""
+
+    topic_id: str
+    partition: int
+    kind: str
+    name: str
+    offset: int
+
+
+def first_unfinished(reads: Statements | Driver, topic_id: str) -> list[UnfinishedOffset]:
+    """Returns the offsets of the consumers of a topic or, for "", of all. A group in a transaction can have two."""
+    return [
+        UnfinishedOffset(own_id, partition, kind, name, offset if lease_start is None else min(offset, lease_start))
+        for statement in ("first_unread", "first_unpiped", "offsets_in_topic", "held_offsets_in_topic")
+        for own_id, partition, kind, name, offset, lease_start in reads.rows(statement, topic_id=topic_id)
+    ]
+
+
 class ConsumerPosition(NamedTuple):
     consumer: str  # its kind and name
     partition: int
     offset: int  # the first that it has not finished
 
 
-def consumer_positions(
-    reads: Statements | Driver, topic: TopicRow, *, with_streams: bool = False
-) -> list[ConsumerPosition]:
-    """Returns the positions of a topic's consumers. The subscribers of streams never block a swap, so they are optional."""
-    users = [] if with_streams else reads.rows("topic_users", topic_id=topic.id, name=topic.name)
+def consumer_positions(reads: Statements | Driver, topic: TopicRow) -> list[ConsumerPosition]:
+    """Returns the positions of the consumers that can block a swap, which the subscribers of streams do not."""
+    users = reads.rows("topic_users", topic_id=topic.id, name=topic.name)
     stream_subscribers = {("subscriber", name) for kind, name in users if kind == "switching"}
     return [
-        ConsumerPosition(f"{kind} {name!r}", partition, offset if lease_start is None else min(offset, lease_start))
-        for statement in ("first_unread", "first_unpiped", "offsets_in_topic", "held_offsets_in_topic")
-        for _, partition, kind, name, offset, lease_start in reads.rows(statement, topic_id=topic.id)
+        ConsumerPosition(f"{kind} {name!r}", partition, offset)
+        for _, partition, kind, name, offset in first_unfinished(reads, topic.id)
         if (kind, name) not in stream_subscribers
     ]
 

@@ -212,9 +212,16 @@ class HistoryCatalog:
 
 
 def expire_in(
-    tx: Statements, topic_id: str, end_offsets: Mapping[int, int], waits: Waits, due_at: int, now: int
+    tx: Statements,
+    topic_id: str,
+    end_offsets: Mapping[int, int],
+    waits: Waits,
+    due_at: int,
+    now: int,
+    *,
+    passes_pipes: bool = False,
 ) -> list[tuple[int, Segment]]:
-    """Drops the segments up to `end_offsets` that pipes and the consumers in `waits` have read.
+    """Drops the segments up to `end_offsets` that the consumers in `waits` and, by default, pipes have read.
 
     Returns (partition, segment) for each dropped segment. Their files are marked for removal at `due_at`.
     """
@@ -223,8 +230,8 @@ def expire_in(
         p: min(end, unread_from[topic_id, p].offset) if (topic_id, p) in unread_from else end
         for p, end in end_offsets.items()
     }
-    draft_cutoff = {"drafts_since": now - RETENTION_WAITS_US}
-    tx.run_many("advance_start_to_segment", [{**prefix, **draft_cutoff} for prefix in _prefix_ranges(topic_id, limits)])
+    conditions = {"drafts_since": now - RETENTION_WAITS_US, "passes_pipes": int(passes_pipes)}
+    tx.run_many("advance_start_to_segment", [{**prefix, **conditions} for prefix in _prefix_ranges(topic_id, limits)])
     record_removal(tx, topic_id, now)
     rows = tx.rows("segments_before_start", topic_id=topic_id)
     old_segments = [(partition, Segment(*row)) for partition, *row in rows if row[3] <= limits.get(partition, -1)]

@@ -25,6 +25,7 @@ class ExportRecord(NamedTuple):
     version: int
     ran_at: int
     is_retired: bool = False
+    starts: Sequence[int] = ()  # releases up to 0.18.0 did not store them
 
     @property
     def id(self) -> str:

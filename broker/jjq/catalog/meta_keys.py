@@ -57,6 +57,7 @@ class Meta(enum.Enum):
     RELEASED = "released {}", TABLE, KEEP, KEEP, KEEP  # see catalog/released_names.py
     # These hold offsets, which a repair may reuse.
     ASLEEP = "asleep:{}", SUBSCRIBER, KEEP, DROP, KEEP
+    STREAM_STATE = "stream state {}", SUBSCRIBER, KEEP, DROP, KEEP
     PROGRESS = "progress {}", WRITER, KEEP, DROP, KEEP
     FAILURE = "failure {}", WRITER, KEEP, DROP, KEEP
     FAILED_START = "failed start {}", STORE, KEEP, DROP, KEEP

@@ -75,6 +75,8 @@ class SnapshotCatalog:
         waits: Waits,
         due_at: int,
         is_due: Callable[[Statements], bool],
+        *,
+        passes_pipes: bool = False,
     ) -> list[tuple[int, Segment]] | None:
         """Adds base snapshots of a topic, and drops the segments whose records they replace.
 
@@ -90,7 +92,9 @@ class SnapshotCatalog:
             if not is_due(tx):
                 return None
             _check_starts(tx, topic_id, {partition: start_offsets[partition] for partition in end_offsets})
-            dropped_segments = expire_in(tx, topic_id, end_offsets, waits, due_at, self._driver.now_us())
+            dropped_segments = expire_in(
+                tx, topic_id, end_offsets, waits, due_at, self._driver.now_us(), passes_pipes=passes_pipes
+            )
             _check_starts(tx, topic_id, end_offsets)
             self._replace_snapshots(tx, base_snapshots, due_at)
             tx.run_many(

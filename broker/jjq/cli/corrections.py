@@ -29,6 +29,7 @@ from jjq.model import check_name
 from jjq.plans.copies import RecordScan
 from jjq.plans.corrections import EVERY_ROW, Correction
 from jjq.plans.restoring import Restore
+from jjq.reports import VacuumReport
 lazy from jjq.cli.push import TopicLoad
 lazy from jjq.cli.round_trip import RoundTripCheck
 lazy from jjq.loading.conventions import Conventions
@@ -82,22 +83,48 @@ def delete_rows(cli: Invocation, topic: str, where: str, yes: bool) -> None:
 @click.command(cls=Command, examples=["jjq topic vacuum flights --hours 168 --yes"])
 @_name
 @click.option(
-    "--hours", type=float, metavar="N", required=True, help="Keep the changes of the last N hours. With 0, keep none."
+    "--hours",
+    type=float,
+    metavar="N",
+    help="Keep the changes of the last N hours. With 0, keep none.  [default: the table's period, or 168]",
 )
+@option("--force", "Erase the rows even if readers still need them. Those readers must start over.")
 @arguments.yes_option
-def vacuum(cli: Invocation, topic: str, hours: float, yes: bool) -> None:
+def vacuum(cli: Invocation, topic: str, hours: float | None, force: bool, yes: bool) -> None:
     """Erase replaced and deleted rows, and their files.
 
-    Current rows and the changes of the period stay. It fails if a consumer needs the old records, and cannot be undone.
-    Dead letters and the targets of pipes and queries are other topics, and keep their copies.
+    Current rows and the changes of the period stay. It fails if a reader needs the old rows, and cannot be undone.
+    Other topics and exports keep their copies, so it prints the commands that erase those.
     """
-    rows = f"every row of topic {output.printable_text(topic)} that was replaced or deleted"
-    if check_number(hours, "--hours", 0, math.inf):
-        rows += f" more than {hours:g} {'hour' if hours == 1 else 'hours'} ago"
+    if hours is not None:
+        check_number(hours, "--hours", 0, math.inf)
     with interrupt_on_sigterm(), cli.open() as store:
-        confirm(yes, f"This erases {rows}, and cannot be undone.")
-        store.vacuum(topic, hours)
-    cli.show({"topic": topic, "hours": hours}, f"erased {rows}; copies in other topics, such as dead letters, stay")
+        confirm(yes, f"This erases {_describe_old_rows(topic, hours)}, and cannot be undone.")
+        report = store.vacuum(topic, hours, force=force)
+    cli.show(report.to_dict(), "\n".join(_describe_vacuum(report)))
+
+
+def _describe_old_rows(topic: str, hours: float | None) -> str:
+    rows = f"every row of topic {output.printable_text(topic)} that was replaced or deleted"
+    if hours is None:
+        return f"{rows} before its default period"
+    return f"{rows} more than {hours:g} {'hour' if hours == 1 else 'hours'} ago" if hours else rows
+
+
+def _describe_vacuum(report: VacuumReport) -> Iterator[str]:
+    yield f"erased {_describe_old_rows(report.topic, report.hours)}"
+    if report.stranded:
+        yield f"These readers have lost changes that they needed: {', '.join(report.stranded)}"
+    if not report.copies:
+        return
+    yield "Copies may remain downstream. Erase them in this order:"
+    for copy in report.copies:
+        if copy["delete_command"] is not None:
+            yield f"  {copy['delete_command']}  # unless its job has passed the deletes on"
+        if copy["command"] is None:
+            yield f"  # a copy that this token may not see ({copy['kind'].replace('_', ' ')})"
+        else:
+            yield f"  {output.printable_text(copy['command'])}"
 
 
 @click.command(cls=Command, examples=["jjq topic overwrite flights flights.csv --null NA --yes"])

@@ -100,6 +100,9 @@ def _parse_metadata(text: str) -> list[str]:
 )
 @option("--partition-by COLUMN", "Delta: partition the table by this date, integer or text column, or by day(COLUMN).")
 @option("--grace-hours N", "Delta: keep replaced files this long.  [default: as before, or 1]", arguments.non_negative)
+@option(
+    "--vacuum-hours N", "Delta: in this run only, delete the files replaced over N hours ago.", arguments.non_negative
+)
 def export(
     cli: Invocation,
     topic: str,
@@ -116,6 +119,7 @@ def export(
     interval: float | None,
     partition_by: str | None,
     grace_hours: int | None,
+    vacuum_hours: int | None,
     **selection: Any,
 ) -> None:
     """Write a range of records as Parquet, JSON Lines or CSV, or update a Delta table.
@@ -139,11 +143,14 @@ def export(
             _refuse_options("needs --follow", "interval")
         options: dict[str, Any] = {"partition_by": partition_by, "overwrite": overwrite, "grace_hours": grace_hours}
         options["metadata"] = selection["metadata"]
+        if vacuum_hours is not None:
+            _refuse_options("cannot be combined with --vacuum-hours", "follow")
+            options["vacuum_hours"] = vacuum_hours
         if interval is not None:
             options |= {"interval_s": interval, "paced": False}
         export_delta(cli, topic, file, follow=follow, on_data_loss=selection["on_data_loss"], **options)
         return
-    _refuse_options("needs --format delta", "follow", "interval", "partition_by", "grace_hours")
+    _refuse_options("needs --format delta", "follow", "interval", "partition_by", "grace_hours", "vacuum_hours")
     if selection["latest_by_key"]:
         _refuse_options("cannot be combined with --latest-by-key", "changes", "change_feed")
     if change_feed:

@@ -45,7 +45,7 @@ from jjq.model import (
     Where,
     WriterInfo,
 )
-from jjq.reports import BrokerInfo, MaintenanceReport, Problem, Progress, VerifyReport
+from jjq.reports import BrokerInfo, MaintenanceReport, Problem, Progress, VacuumReport, VerifyReport
 
 _LONG_S = 86_400.0  # timeout of actions that read the entire store
 
@@ -165,8 +165,9 @@ class Client(Backend):
     def erase_replaced(self, name: str) -> bool:
         return bool(self._name_action("erase_replaced", name=name))
 
-    def vacuum(self, name: str, hours: float) -> None:
-        self.connection.ask("vacuum", answer_s=_LONG_S, name=name, hours=hours)  # a repeat is harmless
+    def vacuum(self, name: str, hours: float | None, force: bool) -> VacuumReport:
+        arguments = {"name": name, "hours": hours, "force": force}
+        return VacuumReport(**self.connection.ask("vacuum", answer_s=_LONG_S, **arguments))  # a repeat is harmless
 
     def max_value_bytes(self) -> int:
         return self._session.max_value_bytes

@@ -36,6 +36,7 @@ from jjq.format.statistics import Bounds, ColumnTest, Outline
 from jjq.history.continuation import CopiedPartition
 from jjq.history.failovers import Failover
 from jjq.history.stored_config import StoredConfig
+from jjq.history.stream_state import StreamState
 from jjq.history.swap_record import BackdatedRange
 from jjq.history.versions import FeedPage, FeedVersion, ReplacedBy, Version, WriteDetails
 from jjq.model import (
@@ -289,8 +290,11 @@ class RemoteTopicLog(TopicLog):
     def note_backdated(self, offset_ranges: Sequence[BackdatedRange], if_carried: bool) -> None:
         self._ask("note_backdated", spans=list(map(list, offset_ranges)), if_carried=if_carried)
 
-    def set_following(self, subscriber: str, follows: bool) -> None:
-        self._session.connection.act("set_following", topic_id=self._id, subscriber=subscriber, follows=follows)
+    def set_following(self, subscriber: str, follows: bool, stream: StreamState | None) -> None:
+        stream_text = None if stream is None else stream.to_text()
+        self._session.connection.act(
+            "set_following", topic_id=self._id, subscriber=subscriber, follows=follows, stream=stream_text
+        )
 
     def read_range(self, start: Any, end: Any, **selection: Any) -> tuple[dict[int, int], pa.RecordBatchReader]:
         """Returns the first offset to be read in each partition, and a reader of the records from `start` to `end`."""

@@ -19,6 +19,7 @@ from jjq.api.consume.channel import Channel
 from jjq.api.consume.groups import GroupInfo
 from jjq.api.consume.pubsub import PubSub
 from jjq.api.consume.subscriber import Subscriber
+from jjq.api.jobs import MaySee
 from jjq.api.topic import Topic
 from jjq.base.imports import hide_lazy_imports
 from jjq.base.patterns import compile_glob
@@ -63,7 +64,7 @@ from jjq.model import (
     is_hidden,
     is_replaced,
 )
-from jjq.reports import BrokerInfo, MaintenanceReport, Progress, VerifyReport
+from jjq.reports import BrokerInfo, MaintenanceReport, Progress, VacuumReport, VerifyReport
 from jjq.storage.context import Context
 from jjq.storage.coordinator import Registration
 from jjq.storage.lifecycle import keeping_format
@@ -176,8 +177,10 @@ class Engine(Backend):
             topics.find(self.context, name)  # reports a mistyped name
         return was_erased
 
-    def vacuum(self, name: str, hours: float) -> None:
-        vacuum(self.context, name, hours)
+    def vacuum(
+        self, name: str, hours: float | None, force: bool, may_see: MaySee = lambda sources, targets: True
+    ) -> VacuumReport:
+        return vacuum(self.context, name, hours, force, may_see)
 
     def redact(
         self,

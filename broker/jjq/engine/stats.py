@@ -14,7 +14,7 @@ from jjq.catalog.meta_keys import Meta
 from jjq.catalog.uploads import Tiers
 from jjq.engine.channels.channel import all_channels
 from jjq.engine.consume import groups, subscriber_admin
-from jjq.engine.jobs.listing import EngineJobs
+from jjq.engine.jobs.reader_list import ReaderList
 from jjq.engine.jobs.readers import describe_missing, describe_readers
 from jjq.engine.maintenance.scheduler import last_run
 from jjq.engine.pipes.admin import EnginePipes
@@ -70,7 +70,7 @@ def stats(context: Context, topic: str | None = None, *, with_space: bool = True
         | {"small_batches_per_s": small_batch_rates.get(handle.name)}
         for handle, totals in measured_topics
     ]
-    jobs = EngineJobs(context).measure(topic)
+    reader_list = ReaderList(context, topic)
     statistics = {
         "at": context.now_us(),
         "store": _store_stats(context, usage),
@@ -82,14 +82,14 @@ def stats(context: Context, topic: str | None = None, *, with_space: bool = True
         "groups": _group_stats(context, {str(topic_stats["name"]) for topic_stats in topics}),
         "transactions": PendingTransactions(context).statistics(topic),
         "pipes": [pipe.to_dict() for pipe in EnginePipes(context).all() if topic in (None, pipe.source, pipe.target)],
-        "jobs": [measurement.job for measurement in jobs],
+        "jobs": [measurement.job for measurement in reader_list.jobs],
         "damaged": damaged,
         "subscriptions": subscriptions,
         "hot": context.hot.stats(),
         "maintenance": last_run(context),
     }
     broker_timed_topics = {handle.name for handle in handles.values() if handle.config.timestamps == "broker"}
-    readers = describe_readers(context, statistics, jobs, broker_timed_topics)
+    readers = describe_readers(context, statistics, reader_list, broker_timed_topics)
     waits = {handle.id: handle.config.retention_waits for handle in handles.values()}
     return statistics | {"readers": readers + describe_missing(context, statistics, waits)}
 

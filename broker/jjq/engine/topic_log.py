@@ -37,6 +37,7 @@ from jjq.format.requests import Append, TopicAppend
 from jjq.format.statistics import Outline
 from jjq.history.continuation import CopiedPartition
 from jjq.history.failovers import Failover
+from jjq.history.stream_state import StreamState
 from jjq.history.swap_record import BackdatedRange
 from jjq.history.versions import FeedPage, ReplacedBy, Version, WriteDetails
 from jjq.model import (
@@ -269,9 +270,9 @@ class EngineTopicLog(TopicLog):
     def note_backdated(self, offset_ranges: Sequence[BackdatedRange], if_carried: bool) -> None:
         backdated.record_ranges(self._context, self._id, offset_ranges, if_carried)
 
-    def set_following(self, subscriber: str, follows: bool) -> None:
+    def set_following(self, subscriber: str, follows: bool, stream: StreamState | None) -> None:
         self._context.check_open(write=True)
-        subscriber_moves.set_switching(self._context.catalog, self._id, subscriber, follows)
+        subscriber_moves.set_switching(self._context.catalog, self._id, subscriber, follows, stream)
 
     def plan_intact(self, ranges: Mapping[int, tuple[int, int]]) -> dict[int, list[Slice]]:
         return self.reader.plan_intact(OffsetRange(partition, *bounds) for partition, bounds in ranges.items())

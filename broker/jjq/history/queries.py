@@ -173,6 +173,17 @@ def feed_positions_in(source_offsets: str) -> dict[str, TopicPositions]:
         return {}
 
 
+def skipping_positions_in(source_offsets: str) -> dict[str, TopicPositions]:
+    """Return a source's positions by topic name if it has skipChangeCommits, and otherwise nothing."""
+    try:
+        document = json.loads(source_offsets)
+        if document.get("feed") is True:
+            return {}
+        return {name: _parse_positions(topic) for name, topic in document["topics"].items() if "version" in topic}
+    except ValueError, LookupError, TypeError, AttributeError, RecursionError:
+        return {}
+
+
 def _parse_positions(values: Mapping[str, Any]) -> TopicPositions:
     positions = {}
     for key, position in values.items():

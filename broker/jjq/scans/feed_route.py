@@ -85,7 +85,7 @@ class FeedRoutes:
 
         Raises DataLoss or SchemaMismatch for the latest swap that a feed cannot cross.
         """
-        self._list_back_to_position(start)
+        self.list_back_to_position(start)
         versions = self.versions
         if end is not None and end.version is not None:
             versions = [version for version in versions if version.version <= end.version]
@@ -97,10 +97,10 @@ class FeedRoutes:
         self._check_route(route, partitions)
         return route
 
-    def can_cross(self, start: TopicPositions) -> bool:
+    def can_cross(self, start: TopicPositions, partitions: Collection[int] | None = None) -> bool:
         """Whether a feed gets from `start` to the current topic. It reads no rows and no bitmaps."""
         try:
-            self.plan(start)
+            self.plan(start, partitions=partitions)
         except DataLoss, SchemaMismatch, Forbidden:
             return False
         return True
@@ -112,7 +112,8 @@ class FeedRoutes:
         reason = f"was corrected or replaced, and no longer has the versions from before then ({_HISTORY_ADVICE})"
         return changes_gone_error(self.topic, "its earlier changes", reason)
 
-    def _list_back_to_position(self, start: TopicPositions) -> None:
+    def list_back_to_position(self, start: TopicPositions) -> None:
+        """Extends `versions` as far as a route from `start` needs."""
         if (number := start.version) is not None:
             self.list_back_to(lambda version: version.version <= number)
         elif start.id != self.topic.id and (source := self.open_topic(start.id)) is not None:

@@ -3,7 +3,6 @@
 import contextlib
 import functools
 import logging
-import math
 import os
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -36,6 +35,7 @@ from jjq.api.produce.producer import Producer
 from jjq.api.redaction import check_request, describe_copies, run_steps
 from jjq.api.settings import PipeChanges, PipeOptions, ProducerSettings, PubSubSettings, TopicSettings
 from jjq.api.topic import Topic
+from jjq.api.vacuum import check_vacuum
 from jjq.backends import open_engine
 from jjq.base.checks import check_bool, check_int, check_list, check_number, short_repr, to_seconds
 from jjq.base.clock import now_us
@@ -76,7 +76,7 @@ from jjq.plans.repeating import replacement_as_conflict
 from jjq.plans.restoring import Restore, describe_lowered_limits
 from jjq.plans.target import WriteStore
 from jjq.plans.trims import delete_backdated
-from jjq.reports import BrokerInfo, DeltaExport, MaintenanceReport, Progress, VerifyReport
+from jjq.reports import BrokerInfo, DeltaExport, MaintenanceReport, Progress, VacuumReport, VerifyReport
 from jjq.start import ReadPosition
 lazy from jjq.engine.backend import Engine
 lazy from jjq.storage.cache import HotStore
@@ -416,14 +416,18 @@ class Store(AsyncClosing, HidesInternals, ProcessBound):
         """
         return self._open(write=True).erase_replaced(check_name(name, "topic"))
 
-    def vacuum(self, name: str, hours: float) -> None:
+    def vacuum(self, name: str, hours: float | None = None, *, force: bool = False) -> VacuumReport:
         """Erases the rows that were replaced or deleted at least `hours` ago, and their files. This cannot be undone.
 
         Current rows and later changes stay. It may erase rows within the table's `history`, but changes no setting.
-        Raises TopicInUse, before any change, if a subscriber, channel, group or pipe still needs the old records.
+        Without `hours`, the period is the property `delta.deletedFileRetentionDuration`, or else 7 days or a longer
+        `history`. The report names the copies in other topics and in exports, which stay.
+
+        It waits up to 30 seconds for active readers that still need those rows. If any reader then does, it raises
+        TopicInUse before any change, unless `force` is set.
         """
-        checked_name = check_name(name, "topic")
-        self._open(write=True).vacuum(checked_name, check_number(hours, "hours", 0, math.inf))
+        arguments = check_vacuum(name, hours, force)
+        return self._open(write=True).vacuum(*arguments)
 
     def rename_topic(self, name: str, new_name: str) -> Topic:
         """Renames a topic and discards its drafts. Returns a new handle, or raises TopicExists or TopicInUse."""
@@ -843,6 +847,7 @@ class Store(AsyncClosing, HidesInternals, ProcessBound):
         metadata: Sequence[str] | None = None,
         overwrite: bool = False,
         grace_hours: int | None = None,
+        vacuum_hours: int | None = None,
         on_data_loss: str = "error",
         progress: Progress | None = None,
     ) -> DeltaExport:
@@ -850,6 +855,7 @@ class Store(AsyncClosing, HidesInternals, ProcessBound):
 
         `partition_by` names a date, integer or text column, or is `day(COLUMN)` for a timestamp. `metadata` adds columns
         such as `_key`. Replaced files are deleted after `grace_hours`, by default 1. The table remembers all three.
+        `vacuum_hours` shortens that period for this run only, so 0 erases the deleted rows from the files at once.
         `progress` gets the rows done, an estimate of their total and the step.
 
         Raises InvalidArgument if the location holds anything but an export. Without `overwrite`, it also does so if that
@@ -862,6 +868,7 @@ class Store(AsyncClosing, HidesInternals, ProcessBound):
             metadata=metadata,
             overwrite=overwrite,
             grace_hours=grace_hours,
+            vacuum_hours=vacuum_hours,
             on_data_loss=on_data_loss,
             progress=progress,
         )

@@ -76,12 +76,11 @@ def _restore(store: Store, topic: Topic, version: int | None = None, time_us: in
     store.restore_topic(topic.name, restore_time, version=version)
 
 
-def _maintain(store: Store, topic: Topic, optimizes: bool = False) -> dict[str, Any]:
+def _optimize(store: Store, topic: Topic) -> dict[str, Any]:
     """Run the store's maintenance. Return how the table's files have changed, and what the caller should warn of."""
     old_ids = {segment.id for segment in topic.segments()}
     deadline = time.monotonic() + _BUSY_S
-    optimized_id = topic.id if optimizes else None
-    while (report := store.backend.maintain(None, None, optimized_id)).busy and time.monotonic() < deadline:
+    while (report := store.backend.maintain(None, None, topic.id)).busy and time.monotonic() < deadline:
         time.sleep(0.2)
     new_ids = {segment.id for segment in store.topic(topic.name).segments()}
     return {
@@ -95,7 +94,7 @@ _PROCEDURES: dict[str, Callable[..., Any]] = {
     "count_merged_rows": _count_merged_rows,
     "describe": _describe,
     "history": lambda _, topic, limit: list_history(topic, limit),
-    "maintain": _maintain,
+    "optimize": _optimize,
     "restore": _restore,
-    "vacuum": lambda store, topic, hours: store.vacuum(topic.name, hours),
+    "vacuum": lambda store, topic, hours, force: store.vacuum(topic.name, hours, force=force).to_dict(),
 }

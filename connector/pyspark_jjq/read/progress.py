@@ -22,6 +22,7 @@ from jjq import (
     TopicNotFound,
 )
 from jjq.api.writer_positions import SubscriberOwner
+from jjq.history.stream_state import StreamState
 from jjq.history.stretches import StreamPosition, TopicPositions
 from jjq.model import check_name
 from jjq.scans.feed_route import records_are_rows
@@ -154,6 +155,7 @@ class ProgressReporter:
         self._subscribers: dict[str, Subscriber] = {}  # by topic name
         self._reported_positions: dict[str, TopicPositions] = {}
         self._last_seek: dict[str, dict[int, int]] = {}  # the last seek, by topic name
+        self._saved_states: dict[str, tuple[str, StreamState]] = {}  # with the subscriber's ID, by topic name
         self._logged_warnings: set[tuple[str, str]] = set()
         self._provisional_topics: set[str] = set()  # the topics whose provisional offsets were reported
         self._has_reported = False
@@ -259,13 +261,21 @@ class ProgressReporter:
     def _move_subscriber(self, name: str, positions: TopicPositions, is_provisional: bool) -> None:
         """Move the subscriber of the topic `name`, and open or create it if necessary."""
         topic = find_topic(open_store(self._path), name)
-        if topic is None or not topic.row.keeps_offsets_of(positions.id):
+        if topic is None:
             return
-        positions, _ = translate_positions(positions, topic)
+        passes_swaps = self._skips_corrections or (self._is_feed and records_are_rows(topic))
+        stream = self._stream_state(name, positions if passes_swaps else None)
+        if topic.row.keeps_offsets_of(positions.id):
+            positions, _ = translate_positions(positions, topic)
+        elif passes_swaps and topic.row.tenure.last_replaced_at:
+            positions = TopicPositions(topic.id, {})  # no cursor moves until the stream reaches the current topic
+        else:
+            return
         bounds = {extent.partition: extent for extent in topic.offsets() if extent.partition in positions.partitions}
         cached_subscriber = self._subscribers.get(name)
         if cached_subscriber is not None and cached_subscriber.topic.id == topic.id:
             with contextlib.suppress(SubscriberNotFound):  # deleted in the meantime; recreate it
+                self._save_stream_state(cached_subscriber, topic, passes_swaps, stream)
                 self._seek(cached_subscriber, topic, positions, bounds)
                 return
         subscriber, is_new = self._open_subscriber(topic, _clamp_offsets(positions, bounds))
@@ -273,9 +283,22 @@ class ProgressReporter:
             return
         self._subscribers[name] = subscriber
         self._last_seek.pop(name, None)
-        passes_swaps = self._skips_corrections or (self._is_feed and records_are_rows(topic))
-        topic.set_following(subscriber.name, passes_swaps)
+        self._save_stream_state(subscriber, topic, passes_swaps, stream)
         self._seek(subscriber, topic, positions, bounds)
+
+    def _stream_state(self, name: str, positions: TopicPositions | None) -> StreamState:
+        assignment = self._selection.assignment
+        partitions = None if assignment is None else list(assignment[name])
+        if self._is_feed:
+            return StreamState("feed", positions, partitions)
+        return StreamState("skipping" if self._skips_corrections else "plain", positions, partitions)
+
+    def _save_stream_state(self, subscriber: Subscriber, topic: Topic, passes_swaps: bool, stream: StreamState) -> None:
+        """Tell the store which corrections the stream has yet to cross. In the current topic, that is needed only once."""
+        state = subscriber.id, stream.without_position_in(topic.id)
+        if self._saved_states.get(topic.name) != state:
+            topic.set_following(subscriber.name, passes_swaps, stream)
+            self._saved_states[topic.name] = state
 
     def _seek(
         self, subscriber: Subscriber, topic: Topic, positions: TopicPositions, bounds: Mapping[int, PartitionOffsets]

@@ -3,12 +3,11 @@
 import functools
 import logging
 from collections.abc import Sequence
-from typing import Any
 
 from pyspark.sql import DataFrame
 
 from jjq import InvalidArgument
-from jjq.base.checks import short_repr
+from jjq.base.checks import check_bool, short_repr
 from pyspark_jjq.tables import results
 from pyspark_jjq.tables.catalog_name import CatalogName
 
@@ -29,7 +28,9 @@ class OptimizeBuilder:
 
     def executeCompaction(self) -> DataFrame:
         """Run maintenance, and merge all of the table's small files. Return how many files were added and removed."""
-        report = _maintain(self._name, optimizes=True)
+        report = self._name.call("optimize")  # a repeat is harmless
+        for problem in report["problems"]:
+            log.warning("the maintenance of table %s is incomplete: %s", self._name.sql, problem)
         metrics = {"numFilesAdded": report["added_files"], "numFilesRemoved": report["removed_files"]}
         return results.to_frame(self._name.spark, results.OPTIMIZE, [{"metrics": metrics}])
 
@@ -42,23 +43,15 @@ class OptimizeBuilder:
         return self.executeCompaction()
 
 
-def vacuum(name: CatalogName, retention_hours: float | None) -> DataFrame:
-    """Run `Store.vacuum`, or without a period the store's maintenance."""
+def vacuum(name: CatalogName, retention_hours: float | None, force: bool) -> DataFrame:
+    """Run `Store.vacuum`, and return the copies that it names."""
     is_number = isinstance(retention_hours, int | float) and not isinstance(retention_hours, bool)
-    if retention_hours is None:
-        _maintain(name)
-    elif is_number and 0 <= retention_hours < float("inf"):
-        name.call("vacuum", hours=retention_hours)  # a repeat is harmless
-    else:
+    if retention_hours is not None and not (is_number and 0 <= retention_hours < float("inf")):
         raise InvalidArgument(f"retentionHours must be a number from 0 up, not {short_repr(retention_hours)}")
-    return name.spark.range(0).select()
-
-
-def _maintain(name: CatalogName, **arguments: bool) -> dict[str, Any]:
-    report: dict[str, Any] = name.call("maintain", **arguments)  # a repeat is harmless
-    for problem in report["problems"]:
-        log.warning("the maintenance of table %s is incomplete: %s", name.sql, problem)
-    return report
+    report = name.call("vacuum", hours=retention_hours, force=check_bool(force, "force"))  # a repeat is harmless
+    if report["stranded"]:
+        log.warning("the vacuum of table %s erased changes that %s needed", name.sql, ", ".join(report["stranded"]))
+    return results.to_frame(name.spark, results.VACUUM, report["copies"])
 
 
 @functools.lru_cache(1024)

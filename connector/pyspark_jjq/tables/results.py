@@ -68,6 +68,9 @@ RESTORE = pa.schema(
     )
 )
 OPTIMIZE = pa.schema({"path": _TEXT, "metrics": pa.struct({"numFilesAdded": _LONG, "numFilesRemoved": _LONG})})
+VACUUM = pa.schema(
+    dict.fromkeys(("topic", "kind", "location", "command", "delete_command"), _TEXT)
+)  # jjq's own columns
 
 
 def to_frame(spark: SparkSession, schema: pa.Schema, rows: Sequence[Mapping[str, Any]]) -> DataFrame:

@@ -175,12 +175,13 @@ class Table:
         """Return a builder that runs the store's maintenance, which merges the table's small files."""
         return OptimizeBuilder(self._name)
 
-    def vacuum(self, retentionHours: float | None = None) -> DataFrame:
+    def vacuum(self, retentionHours: float | None = None, *, force: bool = False) -> DataFrame:
         """Erase the rows that were replaced or deleted at least `retentionHours` ago, as `Store.vacuum` does.
 
-        Without a period, it only runs the store's maintenance, which removes unused files and keeps the `history`.
+        The default is the property `delta.deletedFileRetentionDuration`, or else 7 days or a longer `history`. `force`
+        erases the rows even if readers still need them. The result has a row for each copy that remains downstream.
         """
-        return maintenance.vacuum(self._name, retentionHours)
+        return maintenance.vacuum(self._name, retentionHours, force)
 
     @classmethod
     def forPath(cls, *_: Any, **__: Any) -> NoReturn:

@@ -203,6 +203,8 @@ def examples() -> dict[str, Any]:
         jjq.Version(1, 2, "delete", 3, 4, "writer", True, topic_id, places),
         jjq.DeltaExport("log", "s3://lake/log", 1, "append", 2, 0.5, 3, 1.5),
     ]
+    if hasattr(jjq, "VacuumReport"):  # the last release lacks it
+        values.append(jjq.VacuumReport("log", 1.5, [], ["query 'job'"]))
     return {f"jjq:{type(value).__name__}": value for value in values}
 
 

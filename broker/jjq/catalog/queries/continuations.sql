@@ -56,7 +56,11 @@ SELECT id, name, dead_next FROM channels WHERE dead_topic_id = :topic_id
 
 -- name: offsets_in_topic
 SELECT topic_id, partition, 'group', group_name, next_offset, NULL FROM group_offsets
-WHERE topic_id = :topic_id AND next_offset >= 0
+WHERE :topic_id IN ('', topic_id) AND next_offset >= 0
+
+-- name: stream_states
+SELECT s.name, m.value FROM subscribers s JOIN meta m ON m.key = 'stream state ' || s.id
+WHERE :topic_id IN ('', s.topic_id)
 
 -- name: note_trim
 INSERT INTO meta (key, value)

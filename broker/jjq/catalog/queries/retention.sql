@@ -18,12 +18,12 @@ UPDATE partitions SET start_offset = CASE WHEN start_offset < :end_offset THEN :
 WHERE topic_id = :topic_id AND partition = :partition
 
 -- name: advance_start_to_segment
--- It never passes a pipe, and it waits for a correction. Either may have been created since the end was chosen.
+-- It waits for a correction and, except in a forced vacuum, for a pipe. Either may have been created since the end was chosen.
 UPDATE partitions SET start_offset = COALESCE((
 SELECT s.end_offset FROM segments s WHERE s.topic_id = :topic_id AND s.partition = :partition
 AND s.base < :end_offset AND s.end_offset <= :end_offset AND NOT EXISTS (
 SELECT 1 FROM pipes p LEFT JOIN pipe_positions c ON c.pipe_id = p.id AND c.partition = :partition
-WHERE p.source_id = :topic_id AND COALESCE(c.next_offset, 0) < s.end_offset)
+WHERE :passes_pipes = 0 AND p.source_id = :topic_id AND COALESCE(c.next_offset, 0) < s.end_offset)
 ORDER BY s.base DESC LIMIT 1), start_offset)
 WHERE topic_id = :topic_id AND partition = :partition AND NOT EXISTS (
 SELECT 1 FROM topics t JOIN topics d ON d.name > '#new:' AND d.name < '#new;' AND substr(d.name, 39) = t.name

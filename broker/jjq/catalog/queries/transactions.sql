@@ -86,7 +86,7 @@ SET next_offset = excluded.next_offset, lineage = excluded.lineage, metadata = e
 -- The transaction may be aborted, so its group counts as being at the lower of the two offsets.
 SELECT h.topic_id, h.partition, 'group', h.group_name, h.next_offset, COALESCE(o.next_offset, 0) FROM held_offsets h
 LEFT JOIN group_offsets o ON o.group_name = h.group_name AND o.topic_id = h.topic_id AND o.partition = h.partition
-WHERE h.topic_id = :topic_id
+WHERE :topic_id IN ('', h.topic_id)
 
 -- name: move_held_offsets
 UPDATE held_offsets SET topic_id = :new WHERE topic_id = :old

@@ -1,6 +1,6 @@
 """Lists, records and retires the jobs of an embedded store."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from jjq.api.jobs import ExportRun, JobStats, QuerySource, topics_of
 from jjq.base.checks import check_int, check_list, short_repr
@@ -30,9 +30,9 @@ class EngineJobs:
         self._catalog = JobListCatalog(context.catalog.driver)
 
     def all(self, topic: str | None) -> list[JobStats]:
-        return [measured_job.job for measured_job in self.measure(topic)]
+        return [measured_job.job for measured_job in self.measure(topic, lambda: TopicListing(self._context))]
 
-    def measure(self, topic: str | None) -> list[MeasuredJob]:
+    def measure(self, topic: str | None, list_tables: Callable[[], TopicListing]) -> list[MeasuredJob]:
         """Returns the status and backlogs of the listed Spark queries and exports, or only of those using `topic`."""
         entries = self._catalog.entries()
         exports = [export for export in entries.exports if not export.is_retired]
@@ -41,7 +41,7 @@ class EngineJobs:
         if not exports and not queries and not entries.failed_starts:
             return []
 
-        tables = TopicListing(self._context)
+        tables = list_tables()
         now = self._context.now_us()
         deployments = [Deployment(query, query_sources(tables, query.progress)) for query in queries]
         listed_deployments = [
@@ -84,6 +84,8 @@ class EngineJobs:
             raise self._context.catalog.deleted_error(run.topic_id)
         end_offsets = check_list(run.ends, int, "ends must be a list of offsets")
         check_int(len(end_offsets), "the number of ends", 1, MAX_PARTITIONS)
+        start_offsets = check_list(run.starts, int, "starts must be a list of offsets")
+        check_int(len(start_offsets), "the number of starts", 0, MAX_PARTITIONS)
         record = ExportRecord(
             location=_check_location(run.location),
             origin=row.table_id,
@@ -92,6 +94,7 @@ class EngineJobs:
             redacted_at=check_int(run.redacted_at, "redacted_at"),
             version=check_int(run.version, "version"),
             ran_at=self._context.now_us(),
+            starts=[check_int(start, "a start offset") for start in start_offsets],
         )
         self._catalog.save_export(record)
 

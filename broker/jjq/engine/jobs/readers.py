@@ -8,9 +8,11 @@ from jjq.api.jobs import ReaderStats
 from jjq.catalog.job_list import QueryFailure
 from jjq.catalog.retention import Waits, missing_consumers
 from jjq.engine.jobs.channel_waiting import channel_waiting_seconds
+from jjq.engine.jobs.feed_lag import measure_feed
+from jjq.engine.jobs.reader_list import ConsumerKey, ReaderList
 from jjq.engine.jobs.rule import RECENT_DEAD_LETTER_S, judge_lag
+from jjq.engine.jobs.sources import JobSource
 from jjq.engine.jobs.status import MeasuredJob
-from jjq.engine.jobs.topic_listing import TopicListing
 from jjq.engine.jobs.waiting import ReaderBacklog, waiting_seconds
 from jjq.storage.context import Context
 
@@ -68,9 +70,8 @@ class _ReaderStatus:
     warnings: Sequence[str] = ()
     waiting_s: float = 0.0
     unknown_s: float = 0.0
-    # While the waiting time is still to be measured, one of these says where.
-    positions: Mapping[int, int] | None = None
-    backlogs: Sequence[ReaderBacklog] = ()
+    backlogs: Sequence[ReaderBacklog] = ()  # whose waiting time is still to be measured
+    has_waiting_time: bool = True  # in the two fields above; otherwise it follows from the reader's position
 
     def to_entry(self) -> ReaderStats:
         has_work = bool(self.lag or self.lost or self.is_outdated)
@@ -119,16 +120,21 @@ class _ReaderStatus:
 
 
 def describe_readers(
-    context: Context, stats: Mapping[str, Any], jobs: Sequence[MeasuredJob], broker_timed_topics: Collection[str]
+    context: Context, stats: Mapping[str, Any], reader_list: ReaderList, broker_timed_topics: Collection[str]
 ) -> list[ReaderStats]:
-    """Returns the status of the readers in `stats`. In `broker_timed_topics`, a record's age is its waiting time."""
-    readers = [_job_status(measured_job) for measured_job in jobs]
+    """Returns the status of the listed readers. `stats` has the consumers' counters.
+
+    In `broker_timed_topics`, a record's age is its waiting time.
+    """
+    readers = [_job_status(measured_job) for measured_job in reader_list.jobs]
     readers += [_pipe_status(pipe) for pipe in stats["pipes"]]
-    readers += [_subscriber_status(subscriber, broker_timed_topics, jobs) for subscriber in stats["subscribers"]]
+    readers += [
+        _subscriber_status(context, subscriber, reader_list, broker_timed_topics) for subscriber in stats["subscribers"]
+    ]
     readers += _channel_statuses(context, stats, broker_timed_topics)
     readers += [_group_status(group) for group in stats["groups"]]
     _find_recent_dead_letters(context, [reader for reader in readers if reader.dead])
-    _find_backlogs(context, [reader for reader in readers if reader.lag and reader.positions is not None])
+    _find_backlogs(reader_list, [reader for reader in readers if reader.lag and not reader.has_waiting_time])
 
     owners = [reader for reader in readers for _ in reader.backlogs]
     backlogs = [*reader.backlogs for reader in readers]
@@ -165,13 +171,9 @@ def _job_status(measured_job: MeasuredJob) -> _ReaderStatus:
     )
 
 
-def _new_status(kind: str, topic: str, name: str, lag: int, lost: int = 0) -> _ReaderStatus:
+def _new_status(kind: str, topic: str, name: str, lag: int | None, lost: int = 0) -> _ReaderStatus:
     source = {"kind": "topic", "topic": topic, "lag": lag, "lost": lost}
     return _ReaderStatus(kind, f"{topic}/{name}", name, [source], lag, lost)
-
-
-def _parse_positions(entry: StatsEntry) -> dict[int, int]:
-    return {int(partition): offset for partition, offset in entry["positions"].items()}
 
 
 def _pipe_status(pipe: StatsEntry) -> _ReaderStatus:
@@ -180,7 +182,7 @@ def _pipe_status(pipe: StatsEntry) -> _ReaderStatus:
     reader.dead = pipe["dead"]
     reader.dead_letter = pipe["dead_letter"]
     reader.warnings = pipe["warnings"]
-    reader.positions = _parse_positions(pipe)
+    reader.has_waiting_time = False
     if pipe["state"] != "running":
         reader.halt = pipe["state"]
         reader.halt_reason = pipe["problem"]
@@ -188,32 +190,43 @@ def _pipe_status(pipe: StatsEntry) -> _ReaderStatus:
 
 
 def _subscriber_status(
-    subscriber: StatsEntry, broker_timed_topics: Collection[str], jobs: Sequence[MeasuredJob]
+    context: Context, subscriber: StatsEntry, reader_list: ReaderList, broker_timed_topics: Collection[str]
 ) -> _ReaderStatus:
-    reader = _new_status(
-        "subscriber", subscriber["topic"], subscriber["name"], subscriber["records"], subscriber["lost"]
-    )
-    if any(_has_left_behind(measured_job, subscriber) for measured_job in jobs):
-        reader.warnings = [_DENIED_MESSAGE]
-    if subscriber["topic"] in broker_timed_topics and subscriber["seconds"] is not None:
-        reader.waiting_s = subscriber["seconds"]
+    topic = subscriber["topic"]
+    name = subscriber["name"]
+    consumer = reader_list.consumers.get(ConsumerKey("subscriber", topic, name))
+    source = None if consumer is None else consumer.sources[0]
+    has_correction_ahead = source is not None and bool(source.feed_starts)
+    feed = measure_feed(reader_list.tables, source) if source is not None and has_correction_ahead else None
+    if feed is not None:
+        reader = _new_status("subscriber", topic, name, feed.lag.records, feed.lag.lost)
+        reader.backlogs = [] if feed.backlog is None else [feed.backlog]
+        if feed.corrected_at is not None:
+            reader.waiting_s = max(0, context.now_us() - feed.corrected_at) / 1_000_000
     else:
-        reader.positions = _parse_positions(subscriber)
+        reader = _new_status("subscriber", topic, name, subscriber["records"], subscriber["lost"])
+        reader.stopped_feeds = [topic] if has_correction_ahead else []
+        if topic in broker_timed_topics and subscriber["seconds"] is not None:
+            reader.waiting_s = subscriber["seconds"]
+        else:
+            reader.has_waiting_time = False
+    if source is not None and any(_has_left_behind(job, name, source) for job in reader_list.jobs):
+        reader.warnings = [_DENIED_MESSAGE]
     return reader
 
 
-def _has_left_behind(measured_job: MeasuredJob, subscriber: StatsEntry) -> bool:
+def _has_left_behind(measured_job: MeasuredJob, subscriber: str, subscriber_source: JobSource) -> bool:
     """Returns whether a query names a subscriber that it may not move, and has read past it."""
-    if subscriber["name"] not in measured_job.denied_subscribers:
+    if subscriber not in measured_job.denied_subscribers:
         return False
-    cursors = _parse_positions(subscriber)
-    sources = [source for source in measured_job.sources if source.name == subscriber["topic"]]
+    cursors = subscriber_source.positions
+    sources = [source for source in measured_job.sources if source.name == subscriber_source.name]
     return any(offset > cursors.get(p, offset) for source in sources for p, offset in source.positions.items())
 
 
 def _group_status(group: StatsEntry) -> _ReaderStatus:
     reader = _new_status("group", group["topic"], group["name"], group["records"], group["lost"])
-    reader.positions = _parse_positions(group)
+    reader.has_waiting_time = False
     return reader
 
 
@@ -246,14 +259,16 @@ def _find_recent_dead_letters(context: Context, readers: Sequence[_ReaderStatus]
             reader.dead_letter = reader.dead_letter or topic
 
 
-def _find_backlogs(context: Context, readers: Sequence[_ReaderStatus]) -> None:
-    """Sets each reader's `backlogs` from its `positions`. A partition without a position counts as wholly unread."""
+def _find_backlogs(reader_list: ReaderList, readers: Sequence[_ReaderStatus]) -> None:
+    """Sets each consumer's `backlogs` from its position. A partition without a position counts as wholly unread."""
     if not readers:
         return
-    tables = TopicListing(context)
+    tables = reader_list.tables
     rows = [tables.find_by_name(reader.sources[0]["topic"]) for reader in readers]
     tables.load_offsets({row.name for row in rows if row is not None})
     for reader, row in zip(readers, rows, strict=True):
-        if row is not None and reader.positions is not None:
-            positions = {partition: reader.positions.get(partition, 0) for partition in range(row.partitions)}
+        if row is not None:
+            positions = dict.fromkeys(range(row.partitions), 0)
+            if consumer := reader_list.consumers.get(ConsumerKey(reader.kind, row.name, reader.name)):
+                positions |= consumer.sources[0].positions
             reader.backlogs = [ReaderBacklog(row, tables.lag(row, row.id, positions).first_unread_offsets)]

@@ -1,6 +1,7 @@
 """Works out which topics and partitions a Spark query would read next, from the offsets of its sources."""
 
 import json
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Literal, NamedTuple
 
@@ -11,7 +12,7 @@ from jjq.catalog.job_list import QueryProgress
 from jjq.columns import compute as pc
 from jjq.engine.jobs.source_offsets import find_problem
 from jjq.engine.jobs.topic_listing import TopicListing
-from jjq.history.queries import ReadTopic, feed_positions_in, topics_in, unselected_topics_in
+from jjq.history.queries import ReadTopic, feed_positions_in, skipping_positions_in, topics_in, unselected_topics_in
 from jjq.history.stretches import TopicPositions
 from jjq.model import TopicRow
 from jjq.scans.feed_route import records_are_rows
@@ -19,16 +20,16 @@ from jjq.scans.feed_route import records_are_rows
 _MAX_PATTERN_LENGTH = 10_000
 
 
-class FeedStart(NamedTuple):
-    """The position of a change feed in a replaced topic."""
+class StreamStart(NamedTuple):
+    """The position of a stream that has a correction or replacement ahead."""
 
     positions: TopicPositions
-    partitions: list[int] | None = None  # with the option `assign`
+    partitions: Sequence[int] | None = None  # with the option `assign`
 
 
 @dataclass
 class JobSource:
-    """One input of a job. Only a topic of this store has a `row`, and `positions` in the topic `topic_id`."""
+    """One input of a reader. Only a topic of this store has a `row`, and `positions` in the topic `topic_id`."""
 
     kind: Literal["topic", "unknown", "kafka", "other"]  # an unknown topic was deleted, or is in another store
     name: str | None = None
@@ -38,7 +39,8 @@ class JobSource:
     is_deleted: bool = False  # or in another store; `row` may be a new topic with its name
     is_replaced: bool = False  # since the last commit, in a way that the query does not follow
     could_use_feed: bool = False  # with `is_replaced`: the table's change feed crosses corrections
-    feed_starts: list[FeedStart] = field(default_factory=list)  # of the feeds that have a correction ahead
+    feed_starts: list[StreamStart] = field(default_factory=list)  # of the feeds that have a correction ahead
+    skipping_starts: list[StreamStart] = field(default_factory=list)  # likewise, with skipChangeCommits
 
 
 def query_sources(tables: TopicListing, progress: QueryProgress) -> list[JobSource]:
@@ -62,6 +64,7 @@ def _merge_positions(merged_source: JobSource, other_source: JobSource) -> None:
     merged_source.is_replaced |= other_source.is_replaced
     merged_source.could_use_feed |= other_source.could_use_feed
     merged_source.feed_starts += other_source.feed_starts
+    merged_source.skipping_starts += other_source.skipping_starts
     for partition, offset in other_source.positions.items():
         merged_source.positions[partition] = min(offset, merged_source.positions.get(partition, offset))
 
@@ -77,6 +80,7 @@ def _sources_in(tables: TopicListing, offsets: str, finished_at: int) -> list[Jo
     unselected_names = unselected_topics_in(offsets)
     selected_topics = [topic for topic in topics if topic.name not in unselected_names]
     feed_positions = feed_positions_in(offsets)
+    skipping_positions = skipping_positions_in(offsets)
     sources = []
     for topic in selected_topics:
         row = tables.find_current(topic.id, topic.name)
@@ -85,8 +89,7 @@ def _sources_in(tables: TopicListing, offsets: str, finished_at: int) -> list[Jo
         elif topic.name in feed_positions:
             sources.append(_feed_source(row, topic, feed_positions[topic.name]))
         else:
-            skips_corrections = "version" in logged_offsets["topics"][topic.name]
-            sources.append(_record_source(tables, row, topic, skips_corrections))
+            sources.append(_record_source(tables, row, topic, skipping_positions.get(topic.name)))
 
     assignments = logged_offsets.get("assigned")
     if isinstance(assignments, dict):
@@ -104,14 +107,19 @@ def _sources_in(tables: TopicListing, offsets: str, finished_at: int) -> list[Jo
 def _feed_source(row: TopicRow, topic: ReadTopic, positions: TopicPositions) -> JobSource:
     source = source_at(row, topic.id, dict(topic.offsets))
     if row.id != topic.id:
-        source.feed_starts.append(FeedStart(positions))
+        source.feed_starts.append(StreamStart(positions))
     return source
 
 
-def _record_source(tables: TopicListing, row: TopicRow, topic: ReadTopic, skips_corrections: bool) -> JobSource:
+def _record_source(
+    tables: TopicListing, row: TopicRow, topic: ReadTopic, skipping_positions: TopicPositions | None
+) -> JobSource:
     source = source_at(row, topic.id, dict(topic.offsets))
-    can_follow = skips_corrections and not row.settings.key
-    if row.id != topic.id and not can_follow:
+    if row.id == topic.id:
+        return source
+    if skipping_positions is not None and not row.settings.key:
+        source.skipping_starts.append(StreamStart(skipping_positions))
+    else:
         source.is_replaced = True
         source.could_use_feed = records_are_rows(tables.feed_routes(row).topic)
     return source
@@ -142,6 +150,7 @@ def _keep_assigned(source: JobSource, partitions: object) -> None:
     if isinstance(partitions, list):
         source.positions = {number: offset for number, offset in source.positions.items() if number in partitions}
         source.feed_starts = [start._replace(partitions=partitions) for start in source.feed_starts]
+        source.skipping_starts = [start._replace(partitions=partitions) for start in source.skipping_starts]
 
 
 def _find_new_matches(pattern: str, rows: list[TopicRow], finished_at: int) -> list[JobSource]:

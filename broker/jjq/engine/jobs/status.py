@@ -15,6 +15,7 @@ from jjq.engine.jobs.sources import JobSource, source_at
 from jjq.engine.jobs.topic_listing import TopicListing
 from jjq.engine.jobs.waiting import ReaderBacklog, waiting_seconds
 from jjq.history.writer_names import WriterName
+from jjq.model import TopicRow
 from jjq.storage.context import Context
 
 
@@ -149,7 +150,8 @@ def query_status(tables: TopicListing, query: QueryWriter, sources: list[JobSour
 def export_status(tables: TopicListing, export: ExportRecord, now: int) -> MeasuredJob | None:
     """Describes an export, or returns None if its topic was deleted.
 
-    An export mirrors its topic's retention, so it never counts records as lost.
+    An export mirrors its topic's retention, so it never counts records as lost. Unread changes that a base has
+    replaced still count as lag, because the export lacks their effect.
     """
     row = tables.find_current(export.origin)
     if row is None:
@@ -158,14 +160,28 @@ def export_status(tables: TopicListing, export: ExportRecord, now: int) -> Measu
     lag = tables.lag(row, source.topic_id, source.positions)
     was_replaced = row.id != export.topic_id
     was_erased = last_redacted(row) > export.redacted_at or last_emptied(row) > export.ran_at
+    records = lag.records
+    if records is not None and not was_replaced and row.has_bases:
+        records += lag.lost
+        was_erased |= _has_base_moved(tables, row, export)
     status = _JobStatus(
         id=export.id,
         kind="export",
         name=export.location,
         committed_at=export.ran_at,
-        sources=[_SourceLag("topic", row.name, lag.records)],
+        sources=[_SourceLag("topic", row.name, records)],
         location=export.location,
         version=export.version,
         outdated=was_replaced or was_erased,
     )
     return MeasuredJob(status.to_entry(now), [ReaderBacklog(row, lag.first_unread_offsets)])
+
+
+def _has_base_moved(tables: TopicListing, row: TopicRow, export: ExportRecord) -> bool:
+    """Whether a vacuum or a history may have erased rows that the export still has.
+
+    The export of a keyed topic drops a row when it reads its change. That of a compacted topic has all its records.
+    """
+    has_all_records = not row.settings.key and bool(export.starts)
+    exported_offsets = dict(enumerate(export.starts if has_all_records else export.ends))
+    return any(start > exported_offsets.get(p, 0) for p, start in tables.start_offsets(row).items())

@@ -93,6 +93,13 @@ class TopicListing:
         """Returns the loaded end offsets of a topic, by partition."""
         return {bounds.partition: bounds.end for bounds in self._offsets[row.name].partitions}
 
+    def start_offsets(self, row: TopicRow) -> dict[int, int]:
+        """Like `end_offsets`, but empty if the topic is damaged or has just been replaced."""
+        offsets = self._offsets.get(row.name)
+        if offsets is None or offsets.id != row.id:
+            return {}
+        return {bounds.partition: bounds.start for bounds in offsets.partitions}
+
     def lag(self, row: TopicRow, topic_id: str, positions: Mapping[int, int]) -> JobLag:
         """Returns a job's unread and lost records in the topic `row`.
 

@@ -48,7 +48,7 @@ class HistoryMaintenance:
         self._report = run.report
         self._snapshots = snapshots
         self._tombstones = Tombstones(context)
-        self._vacuumed_ids = set[str]()  # of the topics whose bases move regardless of their settings
+        self._vacuum_waits: dict[str, bool] = {}  # by ID, for the topics whose bases move regardless of their settings
 
     def find_due_topics(
         self, topics: Sequence[TopicRow]
@@ -112,9 +112,9 @@ class HistoryMaintenance:
         elif parts:
             self._build_bases(topic, parts, partial(self._commit_bases, topic, start_offsets))
 
-    def move_bases_now(self, topic: TopicRow, end_offsets: Mapping[int, int]) -> None:
-        """Like `drop_expired`, for a vacuum. The bases wait for every subscriber, channel and pipe."""
-        self._vacuumed_ids.add(topic.id)
+    def move_bases_now(self, topic: TopicRow, end_offsets: Mapping[int, int], *, waits: bool) -> None:
+        """Like `drop_expired`, for a vacuum. With `waits`, the bases wait for every subscriber, channel and pipe."""
+        self._vacuum_waits[topic.id] = waits
         ranges = [ExpiredSegments(topic.id, partition, 0, end, end) for partition, end in sorted(end_offsets.items())]
         self.drop_expired(topic, ranges, {})
 
@@ -235,17 +235,20 @@ class HistoryMaintenance:
     def _commit_bases(
         self, topic: TopicRow, start_offsets: dict[int, int], base_snapshots: list[TableSnapshot]
     ) -> None:
-        is_vacuum = topic.id in self._vacuumed_ids
+        is_vacuum = topic.id in self._vacuum_waits
 
         def is_due(tx: Statements) -> bool:
             return is_vacuum or retention.has_same_limits(topic, tx)
 
-        waits = is_vacuum or topic.settings.retention_waits
+        waits = self._vacuum_waits.get(topic.id, topic.settings.retention_waits)
         references = dict(self._find_object_references(topic, base_snapshots))
         due_at = self._snapshots.dropped_due_at()
         snapshots = self._catalog.snapshots
         dropped_segments = (
-            snapshots.add_base_snapshots(base_snapshots, start_offsets, references, waits, due_at, is_due) or []
+            snapshots.add_base_snapshots(
+                base_snapshots, start_offsets, references, waits, due_at, is_due, passes_pipes=is_vacuum and not waits
+            )
+            or []
         )
         self._report.expired += len(dropped_segments)
         self._report.expired_records += sum(segment.rows for _, segment in dropped_segments if segment.kind != LOST)

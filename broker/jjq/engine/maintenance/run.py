@@ -420,11 +420,11 @@ class Maintenance:
 
     # The steps of a vacuum, which has its own claims
 
-    def move_bases(self, topic: TopicRow, end_offsets: Mapping[int, int]) -> None:
-        """Moves bases to the ends of segments, whatever the topic's settings, unless a consumer needs the records."""
+    def move_bases(self, topic: TopicRow, end_offsets: Mapping[int, int], *, waits: bool) -> None:
+        """Moves bases to the ends of segments, whatever the topic's settings; see `move_bases_now`."""
         if is_earlier(topic.name):
             self._catalog.dormant.wake(topic.id)
-        self._history.move_bases_now(topic, end_offsets)
+        self._history.move_bases_now(topic, end_offsets, waits=waits)
 
     def remove_files(self, topics: list[TopicRow]) -> None:
         """Removes the obsolete files that `may_remove` accepts, once the cold store has the files that replace them."""

@@ -1,24 +1,26 @@
-"""Decides what a vacuum removes, and refuses it if a consumer needs that. It changes no record."""
+"""Decides what a vacuum removes. It changes no record."""
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 import pyarrow as pa
 
-from jjq.catalog import commit_times, continuations
+from jjq.base.delta_properties import FILES_PROPERTY, parse_interval_us
+from jjq.catalog import commit_times
+from jjq.config import DAY_US
 from jjq.engine import topics
-from jjq.engine.channels.revival import find_revivable
 from jjq.engine.feed_commits import FeedCommits
 from jjq.engine.swaps import hidden_topics
 from jjq.engine.swaps.correction_drafts import topics_being_corrected
 from jjq.engine.topic_log import open_topic
 from jjq.errors import Hint, InvalidArgument, TopicInUse
-from jjq.model import ChannelRow, TablePart, TableRead, TopicRow, is_replaced
+from jjq.model import TablePart, TableRead, TopicRow, is_replaced
 from jjq.scans.history import table_start_offsets, visible_from
 from jjq.storage.context import Context
 from jjq.storage.contracts import OffsetRange
 
+_DEFAULT_PERIOD_US = 7 * DAY_US  # as in Delta Lake
 NO_PERIOD = 1 << 62  # a cutoff that includes every change so far, even if its writer's clock was ahead
 
 
@@ -35,43 +37,73 @@ class VacuumPlan(NamedTuple):
     base_moves: Sequence[BaseMove]  # of the topic, and of the replaced topics that stay
 
 
-def plan_vacuum(context: Context, name: str, cutoff: int) -> VacuumPlan:
-    """Plans to erase the rows that were replaced or deleted by the time `cutoff`. Raises TopicInUse."""
-    topic = topics.find(context, name)
-    if topic.settings.ephemeral and _replaces_by_key(topic):
-        raise InvalidArgument(f"topic {name!r} is ephemeral, so it cannot be vacuumed; empty or delete it instead")
-    old_topics = []
-    recent_topics = []
-    for row, hidden_at in hidden_topics.list_with_times(context, name):
-        is_rebuilding = bool(row.draft.pipes) and not is_replaced(row.name)  # its rows come from the pipe's source
-        if hidden_at <= cutoff and not is_rebuilding:
-            old_topics.append(row)
-        else:
-            recent_topics.append(row)
-    retained_topics = [topic, *(row for row in recent_topics if is_replaced(row.name))]
-    base_moves = []
-    for row in filter(_replaces_by_key, retained_topics):
-        end_offsets = _with_obsolete_rows(context, row, _end_offsets_at(context, row, cutoff))
-        if end_offsets:
-            base_moves.append(BaseMove(row, end_offsets))
-    users = _find_lagging_streams(context, topic, old_topics, retained_topics)
-    channels_with_letters = []
-    for move in base_moves:
-        users |= _find_lagging_consumers(context, move)
-        channels_with_letters += _find_channels_with_dead_letters(context, move)
-    users.update(f"channel {channel.name!r}" for channel in channels_with_letters)
-    if users:
-        raise _in_use_error(name, sorted(users), channels_with_letters)
-    if base_moves and topics_being_corrected(recent_topics, context.now_us()):
-        raise TopicInUse(
-            f"topic {name!r} was not vacuumed, because a correction is reading its records",
-            hint=Hint(
-                f"wait for that to end or, if it was killed, delete the draft that `jjq topic describe {name}` shows"
-            ),
-            topic=name,
-            users=[],
+def default_period_us(topic: TopicRow) -> int:
+    """Returns the period of a vacuum without hours. Delta Lake's default does not shorten a `history`."""
+    config = topic.settings
+    text = next((text for name, text in config.properties if name.lower() == FILES_PROPERTY.lower()), None)
+    if text is None:
+        return max(_DEFAULT_PERIOD_US, config.history_us or 0, config.replaced_history_us or 0)
+    period_us = parse_interval_us(text)
+    if period_us is None:
+        raise InvalidArgument(
+            f"topic {topic.name!r} was not vacuumed, because its {FILES_PROPERTY} is {text!r}; set that to a value such "
+            "as 'interval 30 days', or give the vacuum its hours"
         )
-    return VacuumPlan(topic, old_topics, base_moves)
+    return period_us
+
+
+class VacuumPlanner:
+    """Plans to erase the rows that were replaced or deleted by the time `cutoff`.
+
+    A later plan adds no record of a topic that an earlier one has seen, and no topic that was replaced in between.
+    Otherwise a busy reader could never catch up with it.
+    """
+
+    def __init__(self, context: Context, name: str, cutoff: int) -> None:
+        self._context = context
+        self._name = name
+        self._cutoff = cutoff
+        self._replaced_ids: set[str] | None = None  # at the first plan
+        self._base_end_offsets: dict[str, Mapping[int, int]] = {}  # by topic ID
+
+    def plan(self) -> VacuumPlan:
+        """Raises TopicInUse if a correction is in the way."""
+        context = self._context
+        name = self._name
+        topic = topics.find(context, name)
+        if topic.settings.ephemeral and _replaces_by_key(topic):
+            raise InvalidArgument(f"topic {name!r} is ephemeral, so it cannot be vacuumed; empty or delete it instead")
+        hidden_rows = hidden_topics.list_with_times(context, name)
+        if self._replaced_ids is None:
+            self._replaced_ids = {row.id for row, _ in hidden_rows if is_replaced(row.name)}
+        old_topics = []
+        recent_topics = []
+        for row, hidden_at in hidden_rows:
+            # The rows of a pipe's rebuild come from the pipe's source.
+            may_erase = row.id in self._replaced_ids if is_replaced(row.name) else not row.draft.pipes
+            if hidden_at <= self._cutoff and may_erase:
+                old_topics.append(row)
+            else:
+                recent_topics.append(row)
+        retained_topics = [topic, *(row for row in recent_topics if is_replaced(row.name))]
+        moves = [self._plan_move(row) for row in retained_topics if _replaces_by_key(row)]
+        base_moves = [move for move in moves if move.end_offsets]
+        if base_moves and topics_being_corrected(recent_topics, context.now_us()):
+            raise TopicInUse(
+                f"topic {name!r} was not vacuumed, because a correction is reading its records",
+                hint=Hint(
+                    f"wait for that to end or, if it was killed, delete the draft that `jjq topic describe {name}` shows"
+                ),
+                topic=name,
+                users=[],
+            )
+        return VacuumPlan(topic, old_topics, base_moves)
+
+    def _plan_move(self, topic: TopicRow) -> BaseMove:
+        if topic.id not in self._base_end_offsets:
+            end_offsets = _end_offsets_at(self._context, topic, self._cutoff)
+            self._base_end_offsets[topic.id] = _with_obsolete_rows(self._context, topic, end_offsets)
+        return BaseMove(topic, self._base_end_offsets[topic.id])
 
 
 def _replaces_by_key(topic: TopicRow) -> bool:
@@ -126,61 +158,3 @@ def _with_obsolete_rows(context: Context, topic: TopicRow, end_offsets: Mapping[
         partitions, counts = rows["_partition"].value_counts().flatten()
         obsolete_rows.subtract(dict(zip(partitions.to_pylist(), counts.to_pylist(), strict=True)))
     return {partition: end for partition, end in end_offsets.items() if obsolete_rows[partition]}
-
-
-def _find_lagging_consumers(context: Context, move: BaseMove) -> set[str]:
-    """Names the subscribers, channels, groups and pipes that have not finished the records which the bases replace."""
-    positions = continuations.consumer_positions(context.catalog.driver, move.topic, with_streams=True)
-    return {consumer for consumer, partition, offset in positions if offset < move.end_offsets.get(partition, 0)}
-
-
-def _find_channels_with_dead_letters(context: Context, move: BaseMove) -> list[ChannelRow]:
-    """Returns the channels that could no longer revive a dead letter, because that needs its record in the log."""
-    channels = []
-    for channel in context.catalog.channels():
-        if channel.topic_id == move.topic.id:
-            records = find_revivable(context, open_topic(context, move.topic), context.catalog.channel_state(channel))
-            if any(record.offset < move.end_offsets.get(record.partition, 0) for record in records):
-                channels.append(channel)
-    return channels
-
-
-def _find_lagging_streams(
-    context: Context, topic: TopicRow, old_topics: Iterable[TopicRow], retained_topics: Sequence[TopicRow]
-) -> set[str]:
-    """Names the subscribers of streams that have yet to read removed rows from one of `old_topics`.
-
-    Every other consumer had to pass those rows before the correction that removed them.
-    """
-    corrected_topics = [row for row in old_topics if is_replaced(row.name) and topic.keeps_offsets_of(row.id)]
-    if not corrected_topics:
-        return set()
-    corrected_at = max(row.tenure.swapped_at for row in corrected_topics)
-    successors = [row.continuation for row in retained_topics if row.numbered_by == topic.numbered_by]
-    first_successor = min(filter(None, successors), key=lambda continuation: continuation.kept)
-    floors = dict(enumerate(first_successor.highest_floors))
-    subscribers = (row for row in context.catalog.subscribers() if row.topic_id == topic.id)
-    earlier_subscribers = {f"subscriber {row.name!r}" for row in subscribers if row.created_at <= corrected_at}
-    driver = context.catalog.driver
-    stream_positions = set(continuations.consumer_positions(driver, topic, with_streams=True))
-    stream_positions.difference_update(continuations.consumer_positions(driver, topic))
-    lagging_streams = {
-        consumer for consumer, partition, offset in stream_positions if offset < floors.get(partition, 0)
-    }
-    return lagging_streams & earlier_subscribers
-
-
-def _in_use_error(name: str, users: list[str], channels_with_letters: Iterable[ChannelRow]) -> TopicInUse:
-    advice = "let them catch up, move or delete them, or choose a longer period"
-    for channel in channels_with_letters:
-        advice += (
-            f"; channel {channel.name!r} needs them for its dead letters, so revive and finish those, or discard every "
-            f"letter in their topic, including those of other channels, with `jjq topic empty {channel.dead_letter}`"
-        )
-    return TopicInUse(
-        f"topic {name!r} was not vacuumed, because these consumers still need records from before the period: "
-        f"{', '.join(users)}",
-        hint=Hint(advice),
-        topic=name,
-        users=users,
-    )

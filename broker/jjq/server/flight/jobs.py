@@ -27,10 +27,12 @@ def retire_job(call: FlightCall, job_id: Any) -> bool:
 
 
 @action
-def record_export(call: FlightCall, location: Any, topic_id: Any, ends: Any, redacted_at: Any, version: Any) -> None:
+def record_export(
+    call: FlightCall, location: Any, topic_id: Any, ends: Any, redacted_at: Any, version: Any, starts: Any = ()
+) -> None:
     """Record the last run of a Delta export."""
     topic = call.refreshed_topic("commit", topic_id)
-    stored_jobs(call.store).record_export(ExportRun(location, topic.id, ends, redacted_at, version))
+    stored_jobs(call.store).record_export(ExportRun(location, topic.id, ends, redacted_at, version, starts))
 
 
 @action

@@ -8,6 +8,7 @@ from jjq.base.checks import MAX_INT, check_bool, check_int
 from jjq.errors import InvalidArgument
 from jjq.format.changed_offsets import ChangedBlock, ChangedRange
 from jjq.history.continuation import CopiedPartition
+from jjq.history.stream_state import StreamState
 from jjq.history.swap_record import BackdatedRange
 from jjq.history.versions import ANY_VERSION
 from jjq.model import PartitionOffsets, TopicOffsets, check_name
@@ -197,10 +198,12 @@ def version_details(call: FlightCall, topic_id: Any, oldest: Any = 0, statement_
 
 
 @action
-def set_following(call: FlightCall, topic_id: Any, subscriber: Any, follows: Any) -> None:
-    """Let a replacement move a subscriber to the new topic, or undo that."""
+def set_following(call: FlightCall, topic_id: Any, subscriber: Any, follows: Any, stream: Any = None) -> None:
+    """Let a replacement move a subscriber to the new topic, or undo that, and store the state of its stream."""
     call.topic("subscriber.use", topic_id).set_following(
-        check_name(subscriber, "subscriber"), check_bool(follows, "follows")
+        check_name(subscriber, "subscriber"),
+        check_bool(follows, "follows"),
+        None if stream is None else StreamState.from_text(stream),
     )
 
 
@@ -211,9 +214,9 @@ def erase_replaced(call: FlightCall, name: Any) -> bool:
 
 
 @action
-def vacuum(call: FlightCall, name: Any, hours: Any) -> None:
+def vacuum(call: FlightCall, name: Any, hours: Any, force: Any = False) -> dict[str, Any]:
     call.caller.authorize("topic.erase", name)
-    call.store.vacuum(name, hours)
+    return rights.vacuum(call.store, call.caller, name, hours, force).to_dict()
 
 
 @action

@@ -111,9 +111,10 @@ class Redaction(Body):
 
 
 class Vacuum(Body):
-    """The changes of the last `hours` stay."""
+    """The changes of the last `hours` stay; the default is the table's period. `force` overrides the table's readers."""
 
-    hours: float
+    hours: float | UnsetType = UNSET
+    force: bool = False
 
 
 class TopicChanges(TopicSettings):

@@ -15,7 +15,7 @@ from jjq.access.stage import Stage
 from jjq.access.topic_state import Timestamp
 from jjq.api.backend import RedactionStep
 from jjq.api.damage import DamageReports, describe_existing
-from jjq.api.jobs import Jobs
+from jjq.api.jobs import Jobs, MaySee
 from jjq.api.topic import Topic
 from jjq.api.views import Views
 from jjq.api.writer_positions import WriterPositions
@@ -53,7 +53,7 @@ from jjq.format.statistics import Bounds
 from jjq.history.epochs import TopicLineages
 from jjq.history.failovers import Failover
 from jjq.model import GroupOffset, Position, Slice, StagedFile, TopicRow, Where
-from jjq.reports import MaintenanceReport
+from jjq.reports import MaintenanceReport, VacuumReport
 from jjq.storage.bucket.object_store import OWNER
 from jjq.storage.bucket.packs import file_of
 from jjq.storage.bucket.range_cache import CACHE
@@ -166,6 +166,9 @@ class Internals(Protocol):
 
     def revert_topic(self, store: Store, name: str, force: bool, authorize: Callable[[TopicRow], object]) -> Topic:
         """`Store.revert_topic`, unless `authorize` raises for the replaced topic."""
+
+    def vacuum(self, name: str, hours: float | None, force: bool, may_see: MaySee) -> VacuumReport:
+        """`Store.vacuum`, whose error and report name only the readers and copies that `may_see` accepts."""
 
     def waiting_read(self, seconds: float) -> WaitingRead:
         """A `read` that can wait this long for records."""

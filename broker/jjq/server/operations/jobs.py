@@ -4,13 +4,11 @@ import re
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
-from jjq.api.jobs import JobStats, ReaderStats
+from jjq.api.jobs import HIDDEN_NAME, JobStats, ReaderStats, reader_topics
 from jjq.model import EPHEMERAL
 from jjq.server.auth.guard import PERMISSION_FOR, Caller
 from jjq.server.operations.reports import hide_location
 from jjq.store import Store
-
-HIDDEN_TOPIC = "(hidden)"  # no topic can have this name
 
 
 def may_see_reader(caller: Caller, sources: Collection[str], targets: Collection[str]) -> bool:
@@ -32,7 +30,7 @@ def hide_dead_letter(caller: Caller, description: Mapping[str, Any], default: st
         return dict(description)
     if caller.can(PERMISSION_FOR["topic.list"], name):
         return dict(description)
-    return {key: _without_name(value, name) for key, value in description.items()} | {"dead_letter": HIDDEN_TOPIC}
+    return {key: _without_name(value, name) for key, value in description.items()} | {"dead_letter": HIDDEN_NAME}
 
 
 def visible_channel(caller: Caller, channel: Mapping[str, Any]) -> dict[str, Any]:
@@ -52,7 +50,7 @@ def _default_dead_letter(reader: JobStats | ReaderStats) -> str:
 def _without_name(value: Any, topic: str) -> Any:
     """Remove a topic's name from the messages that quote it."""
     if isinstance(value, str):
-        return value.replace(repr(topic), HIDDEN_TOPIC)
+        return value.replace(repr(topic), HIDDEN_NAME)
     if isinstance(value, list):
         return [_without_name(element, topic) for element in value]
     if isinstance(value, dict):
@@ -64,7 +62,8 @@ def visible_jobs(caller: Caller, jobs: Iterable[JobStats | ReaderStats]) -> list
     """Keep the entries of `jobs` or `readers` that the caller may see."""
     if caller.can(PERMISSION_FOR["stats"], None):
         return list(jobs)
-    return [hide_dead_letter(caller, job, _default_dead_letter(job)) for job in jobs if _is_visible(caller, job)]
+    shown_jobs = [job for job in jobs if may_see_reader(caller, *reader_topics(job))]
+    return [hide_dead_letter(caller, job, _default_dead_letter(job)) for job in shown_jobs]
 
 
 def visible_readers(store: Store, caller: Caller, readers: Iterable[ReaderStats]) -> list[ReaderStats]:
@@ -72,11 +71,3 @@ def visible_readers(store: Store, caller: Caller, readers: Iterable[ReaderStats]
     return [
         hide_location(store, reader) if reader["kind"] == "pipe" else reader for reader in visible_jobs(caller, readers)
     ]
-
-
-def _is_visible(caller: Caller, job: JobStats | ReaderStats) -> bool:
-    sources = [source["topic"] for source in job["sources"] if source["topic"] is not None]
-    targets = list(job["targets"])
-    if job["kind"] == "query" and job["dead_letter"] is not None:  # a query writes there with its own token
-        targets.append(job["dead_letter"])
-    return may_see_reader(caller, sources, targets)

@@ -1,5 +1,6 @@
 """Permission checks for operations that affect topics other than the one they name."""
 
+import functools
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any
@@ -8,13 +9,16 @@ from jjq.api.backend import RedactionStep
 from jjq.api.consume.channel import Channel
 from jjq.api.redaction import erase_replaced_hint
 from jjq.api.topic import Topic
+from jjq.api.vacuum import check_vacuum
 from jjq.base.checks import check_bool
 from jjq.errors import Forbidden
 from jjq.history.run_ids import RunId
 from jjq.history.versions import ANY_VERSION, Version
 from jjq.model import TopicRow, Where, check_name, is_replaced, visible_name
+from jjq.reports import VacuumReport
 from jjq.server.auth.guard import PERMISSION_FOR, Caller
 from jjq.server.operations.internals import AppendOnlyName, dead_letter_use, internals
+from jjq.server.operations.jobs import may_see_reader
 from jjq.server.operations.pipes import forget_dead_letter_routes
 from jjq.store import Store
 
@@ -168,6 +172,11 @@ def redact(
             raise Forbidden(error.message, hint=erase_replaced_hint(copy_name)) from None
 
     return internals(store).redact(name, where, columns, only_count, authorize_copy)
+
+
+def vacuum(store: Store, caller: Caller, name: Any, hours: Any, force: Any) -> VacuumReport:
+    """Call `Store.vacuum` for a caller that has been authorized on the topic, and hide the names that it may not see."""
+    return internals(store).vacuum(*check_vacuum(name, hours, force), functools.partial(may_see_reader, caller))
 
 
 def rename_topic(store: Store, caller: Caller, name: Any, new_name: Any) -> Topic:

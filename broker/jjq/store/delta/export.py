@@ -60,12 +60,14 @@ class Exporter:
         grace_hours: int | None,
         on_data_loss: str,
         progress: Progress | None,
+        vacuum_hours: int | None = None,
     ) -> None:
         if not (progress is None or callable(progress)):
             raise InvalidArgument(f"progress must be a function, not {short_repr(progress)}")
         if not (partition_by is None or isinstance(partition_by, str)):
             raise InvalidArgument(f"partition_by must be the name of one column, not {short_repr(partition_by)}")
         self._grace_hours = None if grace_hours is None else check_int(grace_hours, "grace_hours", 0, 100_000)
+        self._vacuum_hours = None if vacuum_hours is None else check_int(vacuum_hours, "vacuum_hours")
         self._metadata = None if metadata is None else _check_metadata(metadata)
         self._overwrite = check_bool(overwrite, "overwrite")
         self._skips_loss = skips_loss(on_data_loss)
@@ -96,10 +98,10 @@ class Exporter:
                     raise
                 time.sleep(backoff.next())
         position = self._last_export.position
-        report_export(
-            self._jobs,
-            ExportRun(report.location, position.topic_id, position.ends, position.redacted_at, report.version),
+        run = ExportRun(
+            report.location, position.topic_id, position.ends, position.redacted_at, report.version, position.starts
         )
+        report_export(self._jobs, run)
         return report
 
     def follow(self, interval_s: float, is_paced: bool | None) -> Iterator[DeltaExport]:
@@ -285,6 +287,8 @@ class Exporter:
                 self._warn_once(f"a stream misses the last rows before the topic was replaced: {error.message}")
 
     def _vacuum(self, table: ExportTable, retention: ExportRetention) -> None:
+        if self._vacuum_hours is not None:
+            retention = retention.shortened_to(self._vacuum_hours)
         maintenance.vacuum(table, retention)
         self._vacuum_at = time.monotonic() + _VACUUM_EVERY_S
 

@@ -29,6 +29,10 @@ class ExportRetention(NamedTuple):
     properties: dict[str, str]
     warnings: list[str]
 
+    def shortened_to(self, hours: int) -> ExportRetention:
+        """Return periods of at most `hours`, with the same properties."""
+        return self._replace(file_hours=min(self.file_hours, hours), log_hours=min(self.log_hours, hours))
+
 
 def choose_retention(old_properties: Mapping[str, str], grace_hours: int | None) -> ExportRetention:
     """Return the retention periods of a copy's files and log, with the table properties to set and any warnings.

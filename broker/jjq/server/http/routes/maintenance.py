@@ -69,11 +69,22 @@ async def redact_records(request: Request) -> dict[str, Any]:
     "Erase the rows that were replaced or deleted before a period. This cannot be undone, and can take a long time.",
     parameters=[TOPIC],
     body=Vacuum,
+    returns=shape(
+        "Vacuumed",
+        "`copies` names the topics and exports downstream, in the order in which to erase them. `stranded` names the "
+        "readers that `force` has overridden.",
+        topic=str,
+        hours=float,
+        copies=list,
+        stranded=list,
+    ),
 )
-async def vacuum_topic(request: Request) -> None:
+async def vacuum_topic(request: Request) -> dict[str, Any]:
     body = await request.json_body()
+    arguments = request.arguments["topic"], body.get("hours"), body.get("force", False)
     async with request.state.slow_request_slots:
-        await request.run(request.store.vacuum, request.arguments["topic"], body["hours"])
+        report = await request.run(rights.vacuum, request.store, request.caller, *arguments)
+    return report.to_dict()
 
 
 async def _run_and_report(request: Request, act: Callable[[], dict[str, Any]]) -> dict[str, Any]:

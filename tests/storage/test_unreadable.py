@@ -108,7 +108,7 @@ def archive(store):
 ON_OPEN_STORE = {
     "read": lambda store: tables(store) and read_files(store),
     "push file": lambda store: store.topic("files").push_file(bytes(2 << 20)) and None,
-    "vacuum": lambda store: store.vacuum("t", 0),
+    "vacuum": lambda store: store.vacuum("t", 0) and None,
     "pubsub": lambda store: store.publish("news", b"a") and None,
     **{call.__name__: call for call in (maintain, verify, stats, consume, create_and_delete, correct, archive)},
 }

@@ -370,6 +370,26 @@ def test_repeat_finishes_an_interrupted_vacuum(store, directory, vacuum_until, m
         assert names(repaired.topic("t").read()) == ["anna", "annie"]
 
 
+@pytest.mark.parametrize("history", [None, "7 days"])
+def test_emptied_table_has_no_earlier_version(store, history):
+    push(create(store, history=history), ann=1, bob=2, cy=3)
+    version = store.topic("t").versions()[0].version
+    for number in (1, 2):
+        store.delete_rows("t", f"id = {number}")
+
+    store.empty_topic("t")
+
+    assert store.stats("t")["hidden"] == []
+    for look_back in (
+        lambda: store.topic("t").read(version=version).read_all(),
+        lambda: store.restore_topic("t", version=version),
+    ):
+        with pytest.raises(jjq.DataLoss):
+            look_back()
+    with pytest.raises(jjq.TopicNotFound):
+        store.revert_topic("t")
+
+
 def test_bad_arguments_are_refused(store):
     create(store, key="id", ephemeral=True)
     for hours in (-1, "7", True, float("nan"), 0):

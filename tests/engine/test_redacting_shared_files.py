@@ -7,8 +7,8 @@ import pytest
 
 import jjq
 from jjq import recovery
+from jjq.engine import inventory
 from jjq.engine.redaction.run import Redaction
-from jjq.engine.swaps import hidden_topics
 from jjq.storage.bucket.packs import object_of
 from jjq.storage.reader import LogReader
 from jjq.storage.rewriter import SegmentWriter
@@ -128,7 +128,7 @@ def test_a_file_that_leaves_one_topic_during_its_search_is_searched_in_the_other
     before_first_call(monkeypatch, LogReader, "read", lambda: store.topic("visits").trim({0: 300}))
     assert store.redact("visits", f"user = {SECRET}") == 0
     monkeypatch.undo()
-    for row, _ in hidden_topics.list_with_times(store.context, "visits"):
+    for row, _ in inventory.list_with_times(store.context, "visits"):
         old_emails = store.topic("visits").pinned(row.id).read().read_all()["email"].to_pylist()
         assert (old_emails.count(None), email(SECRET) in old_emails) == (1, False)
 

@@ -43,12 +43,12 @@ def paused(store, start=None):
     bucket, reached, resume = store.context.storage.bucket, threading.Event(), threading.Event()
 
     def upload(*arguments):
-        del bucket.upload
-        bucket.upload(*arguments)
+        del bucket._upload
+        bucket._upload(*arguments)
         reached.set()
         resume.wait()
 
-    bucket.upload = upload
+    bucket._upload = upload
     with ThreadPoolExecutor(1) as pool:
         try:
             running = pool.submit(start or store.maintain)

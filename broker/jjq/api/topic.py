@@ -820,7 +820,7 @@ class Topic(HidesInternals, TableSource, PushTarget, ProcessBound):
         return self._log.describe(self)
 
     def empty(self) -> None:
-        """Removes all records. Offsets continue from the current end, and subscribers move there."""
+        """Removes all records and replaced topics. Offsets continue from the current end, and subscribers move there."""
         self._log.empty(self)
 
     def trim(self, before: ReadPosition) -> dict[int, int]:

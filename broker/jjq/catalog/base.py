@@ -14,6 +14,7 @@ from jjq.catalog import renames, versions
 from jjq.catalog.channels import ChannelState, channel_row, set_append_only
 from jjq.catalog.continuations import numbered_by
 from jjq.catalog.dormant import DormantTopics
+from jjq.catalog.file_links import FileLinks, link_topics
 from jjq.catalog.groups import GroupCatalog
 from jjq.catalog.history import HistoryCatalog
 from jjq.catalog.leases import inserted_id
@@ -76,6 +77,7 @@ class Catalog:
         self.history = HistoryCatalog(driver)
         self.snapshots = SnapshotCatalog(driver)
         self.uploads = UploadCatalog(driver)
+        self.links = FileLinks(driver)
         self.groups = GroupCatalog(driver)
         self.dormant = DormantTopics(driver)
         self._names: dict[str, str] = {}  # topic names by ID, for errors about deleted topics
@@ -392,7 +394,7 @@ class Catalog:
     def drop_topic(self, topic_id: str, garbage: Sequence[str], due_at: int) -> None:
         """Deletes a topic with its segments and consumers, and marks the paths in `garbage` for removal at `due_at`.
 
-        Raises TopicInUse if a Kafka transaction has pending records for the topic.
+        Its files stay linked to its table. Raises TopicInUse if a Kafka transaction has pending records for the topic.
         """
         with self.driver.write(durable=True) as tx:
             for row in tx.rows("topic_by_id", id=topic_id):
@@ -400,6 +402,7 @@ class Catalog:
                 now = self.driver.now_us()
                 check_committable(tx, topic, None, now)
                 renames.record_deletion(tx, topic, now)
+                link_topics(tx, [topic], now)
             tx.run("retire_topic_uploads", topic_id=topic_id, now=self.driver.now_us())
             drop_snapshots(tx, topic_id, None, self.driver.now_us())
             for name in (

@@ -16,6 +16,12 @@ def partition_key(topic_id: str, partition: int) -> str:
     return f"{TOPICS}/{topic_id}/{partition}"
 
 
+def topic_of(key: str) -> str | None:
+    """Returns the ID of the topic to which a path belongs, if any."""
+    folder, _, path = key.partition("/")
+    return path.partition("/")[0] if folder == TOPICS else None
+
+
 def file_names(uuid: str, kind: str) -> list[str]:
     """Returns the names of all files of a segment."""
     return [uuid + suffix for suffix in {"arrows": (STREAM, INDEX), "arrow": (SEALED, JSON)}.get(kind, ())]

@@ -73,7 +73,7 @@ class Meta(enum.Enum):
     COLD_WARNING = "cold_warning", STORE, DROP, DROP, KEEP
     COLD_TOPICS = "cold_topics", STORE, DROP, DROP, KEEP
     COLD_NAMES = "cold_names", STORE, DROP, DROP, KEEP
-    VACUUMED_OBJECTS = "vacuumed objects {}", TABLE, DROP, DROP, KEEP
+    VACUUMED_OBJECTS = "vacuumed objects {}", TABLE, DROP, DROP, KEEP  # only 0.18.0 and earlier wrote it
     BACKUP = "backup", STORE, DROP, KEEP, KEEP
     PROVENANCE = "provenance", STORE, DROP, DERIVE, KEEP
     MAINTENANCE = "maintenance", STORE, DROP, DROP, KEEP

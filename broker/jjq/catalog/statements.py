@@ -25,6 +25,9 @@ _FRAGMENTS = {
         """ELSE substr(config, instr(config, '"swapped_at": ') + 14, 16) END"""
     ),
     "is_not_retired": "NOT EXISTS (SELECT 1 FROM meta WHERE key = 'retired ' || t.id)",
+    "topic_of_key": (  # `packs.topic_of` for a row of `uploads`
+        "substr(key, CASE instr(key, '@') WHEN 0 THEN 6 ELSE instr(key, '@') + 1 END, 32)"
+    ),
     "hidden_topics": (  # each topic's row, with the records and bytes of its closed segments
         "SELECT t.id, t.name, t.partitions, t.config, t.schema_version, t.created_at, s.schema, "
         "(SELECT COALESCE(SUM(end_offset - start_offset), 0) FROM partitions WHERE topic_id = t.id) "

@@ -115,6 +115,10 @@ class UploadCatalog:
         row = self._driver.row("live_upload", subject=subject)
         return None if row is None else str(row[0])
 
+    def dead_rows(self) -> list[tuple[str, int]]:
+        """Returns the key of each dead row, with the time at which it died."""
+        return self._driver.rows("dead_upload_rows")
+
     def dead_keys(self, before: int, max_keys: int) -> list[str]:
         """Returns the keys of objects whose rows have all been dead since `before`."""
         return [key for (key,) in self._driver.rows("dead_uploads", before=before, most=max_keys)]

@@ -332,12 +332,12 @@ def alter(cli: Invocation, topic: str, add_column: Sequence[pa.Field], **options
 def empty(cli: Invocation, topic: str, yes: bool) -> None:
     """Discard all records of a topic.
 
-    Offsets are not reset, and subscribers skip to the end.
+    Its replaced topics go too. Offsets are not reset, and subscribers skip to the end.
     """
     with cli.open() as store:
         handle = store.topic(topic)
         counts = _count_records(handle)
-        confirm(yes, f"This discards {_format_counts(counts)} of topic {handle.name}.")
+        confirm(yes, f"This discards {_format_counts(counts)} of topic {handle.name}, and its earlier versions.")
         handle.empty()
     cli.show({"topic": handle.name, **counts}, f"topic {handle.name} emptied of {_format_counts(counts)}")
 

@@ -29,7 +29,7 @@ from jjq.directory.plain_lengths import PlainLengths
 from jjq.errors import StoreError, TopicDeleted
 from jjq.model import DRAFT_PREFIX, EPHEMERAL, ChannelRow, TopicRow, is_id
 from jjq.storage.retention import find_expired
-from jjq.storage.upkeep import STAGED_US, CompactableSegments, ExpiredSegments, MaintenanceRun
+from jjq.storage.upkeep import STAGED_US, CompactableSegments, ExpiredSegments, MaintenanceRun, PendingUpload
 from jjq.system import files
 from jjq.system.lockset import LockSet
 
@@ -90,6 +90,13 @@ class DirectoryHousekeeping:
         ephemeral_channels = [row for row in self._catalog.channels() if row.name.endswith(EPHEMERAL)]
         return [row for row in ephemeral_channels if self._catalog.channel_state(row).consumers(now_us())]
 
+    def pending_uploads(self) -> list[PendingUpload]:
+        """Only maintenance uploads files, and it aborts the interrupted uploads of earlier runs."""
+        return []
+
+    def abort_uploads(self, keys: Sequence[str]) -> None:
+        """There are no such uploads."""
+
     def steps(self, topics: list[TopicRow], *, thorough: bool) -> Iterator[tuple[str, Callable[[], None]]]:
         """Yields a label and a function for each housekeeping step of this maintenance run, in order."""
         if self._run.stop is None or not self._run.stop.is_set():
@@ -97,8 +104,11 @@ class DirectoryHousekeeping:
         yield "catalog backup", partial(self._back_up_catalog, topics)
         if self._grace_us <= 0:
             yield "catalog log", self._erase_transaction_records
-        if thorough:
+        if (
+            thorough or self._run.may_remove is not None
+        ):  # the output of a killed merge has the rows that a vacuum erases
             yield from ((topic.name, partial(self._remove_leftovers, topic)) for topic in topics)
+        if thorough:
             yield "ended statements", lambda: ended_statements.forget_old(self._catalog.driver, self._now())
             yield "plain lengths", self._update_plain_lengths
             yield "deleted topics", self._mark_deleted_topics

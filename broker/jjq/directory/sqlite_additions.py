@@ -38,6 +38,10 @@ BEGIN DELETE FROM version_user_metadata WHERE origin = OLD.origin AND number = O
 _BITMAPS_TRIGGER = """
 CREATE TRIGGER IF NOT EXISTS bitmaps_end_with_their_snapshot AFTER DELETE ON snapshots
 BEGIN DELETE FROM snapshot_bitmaps WHERE uuid = OLD.uuid; END"""
+_OBJECT_LINKS_TRIGGER = """
+CREATE TRIGGER IF NOT EXISTS objects_keep_their_last_topic AFTER DELETE ON object_references
+WHEN OLD.topic_id <> '' AND NOT EXISTS (SELECT 1 FROM object_references WHERE hash = OLD.hash)
+BEGIN INSERT OR IGNORE INTO object_links VALUES (OLD.hash, OLD.topic_id); END"""
 TRIGGERS = (
     _REPLACED_TRIGGER,
     _STATISTICS_TRIGGER,
@@ -45,6 +49,7 @@ TRIGGERS = (
     _VERSION_DETAILS_TRIGGER,
     _USER_METADATA_TRIGGER,
     _BITMAPS_TRIGGER,
+    _OBJECT_LINKS_TRIGGER,
 )
 
 

@@ -26,7 +26,7 @@ from jjq.base.patterns import compile_glob
 from jjq.catalog.groups import GroupCatalog
 from jjq.catalog.views import ViewCatalog
 from jjq.catalog.writers import described_writers, writer_lookup
-from jjq.engine import conditions, topics
+from jjq.engine import conditions, erasure, topics
 from jjq.engine.awaited_end_offsets import AwaitedEndOffsets
 from jjq.engine.channels import admin as channel_admin
 from jjq.engine.channels.channel import EngineChannel, all_channels
@@ -146,7 +146,7 @@ class Engine(Backend):
         return topic
 
     def delete_topic(self, name: str) -> None:
-        by_name(self.topic, lambda _: hidden_topics.delete_with_topic(self.context, name))
+        by_name(self.topic, lambda _: erasure.delete_with_topic(self.context, name))
 
     def draft_topic(
         self, name: str, mode: str, partitions: int | None, schema: pa.Schema | None, settings: dict[str, Any]
@@ -173,7 +173,7 @@ class Engine(Backend):
         return open_topic(self.context, reverts.revert(self.context, open_topic, name, force, authorize))
 
     def erase_replaced(self, name: str) -> bool:
-        if not (was_erased := hidden_topics.erase(self.context, name)):
+        if not (was_erased := erasure.erase(self.context, name)):
             topics.find(self.context, name)  # reports a mistyped name
         return was_erased
 

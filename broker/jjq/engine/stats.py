@@ -18,7 +18,7 @@ from jjq.engine.jobs.reader_list import ReaderList
 from jjq.engine.jobs.readers import describe_missing, describe_readers
 from jjq.engine.maintenance.scheduler import last_run
 from jjq.engine.pipes.admin import EnginePipes
-from jjq.engine.swaps import hidden_topics
+from jjq.engine.swaps import hidden_reports
 from jjq.engine.topic_log import all_topics, log_reader
 from jjq.engine.transactions.pending_transactions import PendingTransactions
 from jjq.errors import DamagedSegment, JjqError
@@ -75,7 +75,7 @@ def stats(context: Context, topic: str | None = None, *, with_space: bool = True
         "at": context.now_us(),
         "store": _store_stats(context, usage),
         "topics": topics,
-        **(hidden_topics.statistics(context, topic) if with_space else {}),
+        **(hidden_reports.statistics(context, topic) if with_space else {}),
         "cold": _cold_stats(context, cold_settings, usage.bucket, topics, large_objects=topic is None),
         "subscribers": subscribers,
         "channels": channels,

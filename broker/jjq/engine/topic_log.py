@@ -17,7 +17,7 @@ from jjq.api.topic import Topic
 from jjq.catalog.changed_blocks import read_blocks, read_ranges
 from jjq.catalog.commit_times import seeks_by_commit
 from jjq.catalog.versions import find_details
-from jjq.engine import past, topics
+from jjq.engine import erasure, past, topics
 from jjq.engine.change_feed.steps import FeedRead
 from jjq.engine.feed_commits import FeedCommits
 from jjq.engine.snapshots import reading
@@ -26,7 +26,7 @@ from jjq.engine.swaps import (
     backdated,
     correction_drafts,
     draft_bitmaps,
-    hidden_topics,
+    hidden_reports,
     replaced_lookup,
     subscriber_moves,
 )
@@ -342,7 +342,7 @@ class EngineTopicLog(TopicLog):
             "partitions": partitions,
             "records": sum(partition["records"] for partition in partitions),
             "bytes": sum(partition["bytes"] for partition in partitions),
-            **hidden_topics.describe(self._context, topic.name),
+            **hidden_reports.describe(self._context, topic.name),
             **(
                 {"snapshot_bytes": sum(snapshot.length for snapshot in self.snapshots())}
                 if topic.row.has_snapshots
@@ -366,7 +366,7 @@ class EngineTopicLog(TopicLog):
 
     def empty(self, topic: TopicState) -> None:
         self._context.check_open(write=True)
-        topics.empty(self._context, topic)
+        erasure.empty_table(self._context, topic)
 
     def delete_backdated(self, topic: TopicState, times: Mapping[int, str]) -> None:
         self._context.delete_backdated(topic, times)

@@ -313,10 +313,11 @@ def delete(context: Context, row: TopicRow) -> None:
         context.coordinator.forget_channel(channel)
 
 
-def empty(context: Context, topic: TopicState) -> None:
-    """See `Topic.empty`."""
+def empty(context: Context, topic: TopicState, *, under_lock: Callable[[], None]) -> None:
+    """Removes the records of one topic; see `erasure.empty_table`. `under_lock` runs first, while no swap can happen."""
 
     def drop_records(lock: TopicLock) -> None:
+        under_lock()
         lock.close_active("emptied")
         rows = context.catalog.partitions(topic.id)
         ranges = [OffsetRange(row.partition, 0, row.end_offset) for row in rows]

@@ -36,7 +36,7 @@ BULK_REPLY_S = 600.0  # statements on a whole catalog are slow
 _RESTARTS = 5
 _STATEMENTS_AT_ONCE = 1000
 # Commit this separately, so that a rollback cannot orphan uploads.
-_SEPARATELY_COMMITTED = {"begin_uploads"}
+_SEPARATELY_COMMITTED = {"begin_uploads", "begin_rewrites"}
 # As text, bytes double in size.
 _BINARY_QUERIES = frozenset({"batches_in", "batches_in_ranges", "batches_reaching", "changed_blocks_between"})
 _LOCK_REPLIES = 4  # how long a write waits for the writer lock, in units of `Database.reply_s`

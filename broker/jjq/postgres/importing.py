@@ -6,6 +6,7 @@ import uuid
 from collections.abc import Iterable
 
 from jjq.catalog.base import Catalog
+from jjq.catalog.file_links import LINK_TABLES
 from jjq.catalog.meta_keys import Meta
 from jjq.catalog.statements import QUERIES
 from jjq.errors import InvalidArgument
@@ -19,7 +20,8 @@ from jjq.postgres.url import DatabaseUrl
 from jjq.storage.bucket.cold import ColdStore
 
 _RECEIPT = Meta.MIGRATION.key()
-_NOT_COPIED = ("meta", "garbage", "uploads", "plain_lengths")  # they describe the directory and its cold store
+# These describe the directory and its cold store.
+_NOT_COPIED = ("meta", "garbage", "uploads", "plain_lengths", *LINK_TABLES)
 _LIVE_KEYS = "SELECT subject, key FROM uploads WHERE state = 'live'"
 # An earlier run has left a dead row if it copied a catalog that lacked the segment.
 _ADD_ALIASES = """

@@ -9,7 +9,7 @@ from jjq.base.checks import MAX_INT
 from jjq.catalog import ended_statements
 from jjq.catalog.base import Catalog
 from jjq.catalog.rows import PartitionRow
-from jjq.config import TopicConfig
+from jjq.config import GRACE_US, TopicConfig
 from jjq.format.sequences import LIFETIME_US
 from jjq.model import ChannelRow, Segment, TopicRow
 from jjq.postgres import upload_owners
@@ -18,8 +18,17 @@ from jjq.postgres.driver import PostgresDriver, Row
 from jjq.postgres.statistics import run_survey
 from jjq.postgres.unpacking import Unpacker
 from jjq.reports import VerifyReport
+from jjq.storage.bucket import packs
 from jjq.storage.bucket.cold import ColdStore
-from jjq.storage.upkeep import FAN_IN, STAGED_US, CompactableSegments, ExpiredSegments, MaintenanceRun, merge_period_us
+from jjq.storage.upkeep import (
+    FAN_IN,
+    STAGED_US,
+    CompactableSegments,
+    ExpiredSegments,
+    MaintenanceRun,
+    PendingUpload,
+    merge_period_us,
+)
 from jjq.system import scratch
 
 RECEIPT_US = 3_600_000_000  # how long a resent append is recognised
@@ -41,6 +50,7 @@ class PostgresHousekeeping:
         self._stop = run.stop
         self._grace_us = run.grace_us
         self._may_remove = run.may_remove
+        self._aborted_objects = set[str]()
         self._unpacker = Unpacker(driver, catalog, cold, run)
 
     def _run_survey(self, query: str, **values: object) -> list[Row]:
@@ -115,11 +125,23 @@ class PostgresHousekeeping:
         """These rows only reject a repeated commit. The uploads table decides which objects are deleted."""
         return True
 
+    def pending_uploads(self) -> list[PendingUpload]:
+        return upload_owners.list_pending(self._driver)
+
+    def abort_uploads(self, keys: Sequence[str]) -> None:
+        if keys:
+            driver = self._driver.scoped(min(keys))
+            self._report.staged_reaped += driver.run("abort_unwanted_uploads", durable=True, keys=list(keys))
+            self._aborted_objects.update(packs.object_of(key) for key in keys if packs.file_of(key) == key)
+
     def steps(self, topics: list[TopicRow], *, thorough: bool) -> Iterator[tuple[str, Callable[[], None]]]:
         yield "expired rows", self._expire_rows
+        if thorough:
+            yield "discarded drafts", self._abort_uploads_of_drafts
         yield "health", self._save_warning
         yield "packs", functools.partial(self._unpacker.unpack, topics)
         yield "object storage", self._collect
+        yield "aborted uploads", self._keep_rows_of_aborted_uploads
         if thorough:
             yield "temporary files", self._remove_scratch
             yield "ended statements", lambda: ended_statements.forget_old(self._driver, self._now())
@@ -136,6 +158,16 @@ class PostgresHousekeeping:
             self._driver.scoped(query).run(query, durable=False, before=self._now() - age)
         self._report.staged_reaped += self._catalog.uploads.expire(self._now() - STAGED_US)
         self._report.staged_reaped += upload_owners.abort_abandoned(self._driver, self._catalog)
+
+    def _abort_uploads_of_drafts(self) -> None:
+        """Gives up the uploads of discarded drafts. Those of a corrected topic can still go to its successor."""
+        dropped_before = self._now() - (GRACE_US if self._grace_us is None else self._grace_us)
+        self.abort_uploads([key for (key,) in self._driver.rows("uploads_of_dropped_drafts", before=dropped_before)])
+
+    def _keep_rows_of_aborted_uploads(self) -> None:
+        """An upload that is still running creates its object after the deletion, so a later run deletes it again."""
+        if keys := sorted(self._aborted_objects):
+            self._driver.scoped(keys[0]).run("add_dead_objects", durable=True, keys=keys)
 
     def _save_warning(self) -> None:
         self._cold.set_warning(self._cold.find_problem(renew=True) or failover_warning(self._driver))

@@ -56,27 +56,35 @@ class Bucket:
         if directory := self._directories.pop(name, None):
             directory.remove()
 
-    def upload(self, keys: dict[str, str], before_sending: Callable[[], None] | None = None) -> None:
-        """Uploads finished files, given as keys by segment ID. They stay pending until a transaction adds them."""
+    def _upload(self, keys: dict[str, str], begin: Callable[[list[int]], None]) -> None:
+        """Uploads finished files, given as keys by segment ID. `begin` takes their sizes, and adds their pending rows."""
         if not keys:
             return
         objects = self.objects()
         sizes = [self.scratch(name).stat().st_size for name in keys]
         objects.check_size(max(sizes))
-        self._driver.rows("begin_uploads", keys=list(keys.values()), subjects=list(keys), sizes=sizes)
-        if before_sending is not None:
-            before_sending()
+        begin(sizes)
         objects.put_many({key: self.scratch(name) for name, key in keys.items()})
         for name in keys:
             self.remove_scratch(name)
 
-    def begin_aliases(self, keys: dict[str, str], length: int) -> None:
-        """Adds pending names, given as keys by segment ID, for an object whose own upload is still pending."""
-        self._driver.rows("begin_uploads", keys=list(keys.values()), subjects=list(keys), sizes=[length] * len(keys))
+    def upload_rewrites(self, keys: dict[str, str]) -> None:
+        """Uploads rewritten files, given as keys by segment ID. They stay pending until a transaction adds them."""
+        self._upload(keys, lambda sizes: self.begin_rewrites(keys, sizes))
+
+    def begin_rewrites(self, keys: dict[str, str], sizes: list[int]) -> None:
+        """Adds the pending rows of rewritten files, or of their aliases."""
+        upload_owners.begin_rewrites(self._driver, list(keys.values()), list(keys), sizes)
 
     def upload_staged(self, staged: Sequence[StagedFile], owner: FileOwner) -> None:
         """Uploads each staged file as an object of its own."""
-        self.upload(_keys_by_id(staged), lambda: upload_owners.record_owner(self._driver, staged, owner))
+        keys = _keys_by_id(staged)
+
+        def begin(sizes: list[int]) -> None:
+            self._driver.rows("begin_uploads", keys=list(keys.values()), subjects=list(keys), sizes=sizes)
+            upload_owners.record_owner(self._driver, staged, owner)
+
+        self._upload(keys, begin)
 
     def upload_packed(self, staged: Sequence[StagedFile], owner: FileOwner) -> dict[str, StagedFile]:
         """Uploads staged files, and joins small ones into shared objects (packs).
@@ -239,12 +247,12 @@ class PostgresSink:
             for rewrite in rewrites
             for output in rewrite.outputs
         }
-        self._bucket.upload(keys)
+        self._bucket.upload_rewrites(keys)
         return [[replace(output, key=keys[output.uuid]) for output in rewrite.outputs] for rewrite in rewrites]
 
     def share_rewrite(self, source: Rewrite, rewrites: Sequence[Rewrite]) -> list[Rewrite]:
         keys = _alias_keys(source, rewrites)
-        self._bucket.begin_aliases(keys, source.outputs[0].length)
+        self._bucket.begin_rewrites(keys, [source.outputs[0].length] * len(keys))
         return [
             rewrite._replace(outputs=[replace(output, key=keys[output.uuid]) for output in rewrite.outputs])
             for rewrite in rewrites
@@ -257,7 +265,7 @@ class PostgresSink:
         keys = {
             snapshot.uuid: segment_key(snapshot.topic_id, snapshot.partition, snapshot.uuid) for snapshot in snapshots
         }
-        self._bucket.upload(keys)
+        self._bucket.upload_rewrites(keys)
         return [replace(snapshot, key=keys[snapshot.uuid]) for snapshot in snapshots]
 
     def discard_rewrite(self, topic_id: str, partition: int, uuids: Sequence[str]) -> None:

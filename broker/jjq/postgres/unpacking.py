@@ -12,6 +12,7 @@ from jjq.config import GRACE_US
 from jjq.errors import JjqError
 from jjq.format.codec import crc32c
 from jjq.model import Segment, TopicRow
+from jjq.postgres import upload_owners
 from jjq.postgres.driver import PostgresDriver
 from jjq.storage.bucket.cold import ColdStore, segment_key
 from jjq.storage.bucket.packs import alias_key, file_of
@@ -91,7 +92,7 @@ class Unpacker:
         rewrites = [(move.topic_id, move.partition, [move.member], [move.copy]) for move in intact_moves]
         swapped_keys = set[str]()
         try:
-            self._driver.rows("begin_uploads", keys=keys, subjects=subjects, sizes=sizes)
+            upload_owners.begin_rewrites(self._driver, keys, subjects, sizes)
             objects.put_many(contents)
             outcomes = self._catalog.history.swap_all(rewrites, self._driver.now_us() + GRACE_US)
             swapped_keys.update(itertools.compress(keys, outcomes))

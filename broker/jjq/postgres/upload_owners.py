@@ -1,4 +1,4 @@
-"""Records which statement has staged a pending upload, as a staged file's marker does in a directory."""
+"""Records whether a statement or a rewrite has begun a pending upload, as a file's marker does in a directory."""
 
 from collections.abc import Sequence
 
@@ -9,6 +9,7 @@ from jjq.model import StagedFile
 from jjq.postgres.driver import PostgresDriver
 from jjq.storage.bucket.cold import staged_key
 from jjq.storage.contracts import FileOwner
+from jjq.storage.upkeep import PendingUpload
 
 
 def record_owner(driver: PostgresDriver, files: Sequence[StagedFile], owner: FileOwner) -> None:
@@ -25,6 +26,20 @@ def record_owner(driver: PostgresDriver, files: Sequence[StagedFile], owner: Fil
         writer_id=writer_id,
         batch_id=batch_id,
     )
+
+
+def begin_rewrites(driver: PostgresDriver, keys: Sequence[str], subjects: Sequence[str], sizes: Sequence[int]) -> None:
+    """Adds the pending rows of files that have copies of their topics' records, so that a vacuum can find them."""
+    driver.upgrade()
+    driver.rows("begin_rewrites", keys=keys, subjects=subjects, sizes=sizes)
+
+
+def list_pending(driver: PostgresDriver) -> list[PendingUpload]:
+    driver.upgrade()
+    return [
+        PendingUpload(key, began_at, is_rewrite, has_writer=writer_id is not None)
+        for key, began_at, is_rewrite, writer_id in driver.rows("pending_uploads_with_owners")
+    ]
 
 
 def abort_statement(driver: PostgresDriver, statement_id: str) -> int:

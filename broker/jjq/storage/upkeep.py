@@ -111,6 +111,13 @@ class MaintenanceRun(NamedTuple):
     may_remove: Callable[[str], bool] | None = None  # a vacuum removes only the obsolete files with these paths or keys
 
 
+class PendingUpload(NamedTuple):
+    key: str
+    began_at: int
+    is_rewrite: bool  # of a topic's own files, such as a merge or a base snapshot
+    has_writer: bool  # it is part of an exactly-once writer's batch, such as a stream's micro-batch
+
+
 class Housekeeping(Protocol):
     """The backend's part of one maintenance run. The caller holds the maintenance lock while it removes files.
 
@@ -153,6 +160,12 @@ class Housekeeping(Protocol):
 
     def remove_garbage(self, key: str) -> bool:
         """Removes the files of a due garbage row. Returns False if the row must stay. Raises StoreError."""
+
+    def pending_uploads(self) -> list[PendingUpload]:
+        """The unfinished uploads that `steps` leaves alone, because their processes may still be running."""
+
+    def abort_uploads(self, keys: Sequence[str]) -> None:
+        """Gives up some of the `pending_uploads`, so that `steps` deletes their objects."""
 
     def steps(self, topics: list[TopicRow], *, thorough: bool) -> Iterator[tuple[str, Callable[[], None]]]:
         """Independent final steps, with labels for their errors. Only a `thorough` run scans storage."""

@@ -4,9 +4,9 @@ import pyarrow as pa
 import pytest
 
 import jjq
+from jjq.engine import erasure, inventory
 from jjq.engine.maintenance.run import Maintenance
 from jjq.engine.maintenance.run import maintain as maintain_store
-from jjq.engine.swaps import hidden_topics
 from tests.support.cold import maintain
 from tests.support.kept_segments import ROWS, add_segment, contents, day
 from tests.support.stored_files import KINDS, file_sizes, location, settings_for  # noqa: F401
@@ -22,7 +22,7 @@ def store(location):  # noqa: F811
 
 
 def segments_of_replaced_topics(store):
-    rows = [row for row, _ in hidden_topics.list_with_times(store.context, "t")]
+    rows = [row for row, _ in inventory.list_with_times(store.context, "t")]
     return [segment for row in rows for segment in store.context.catalog.segments(row.id, 0)[1]]
 
 
@@ -162,7 +162,7 @@ def test_merging_resumes_without_a_write_when_the_replaced_topic_is_gone(store, 
 
     maintain_as_scheduled()
     assert count_files(store) == 9
-    assert hidden_topics.erase(store.context, "t")
+    assert erasure.erase(store.context, "t")
     maintain_as_scheduled()
     assert count_files(store) == 1
 

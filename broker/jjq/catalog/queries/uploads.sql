@@ -33,6 +33,9 @@ ON CONFLICT DO NOTHING
 -- name: pending_uploads
 SELECT key FROM uploads WHERE state <> 'live' AND state = 'pending'
 
+-- name: dead_upload_rows
+SELECT key, changed_at FROM uploads WHERE state <> 'live' AND state = 'dead'
+
 -- name: dead_uploads
 -- An object is due with the row that died last. Its rows sort from `OBJECT` to before `OBJECT$`.
 SELECT u.object FROM (

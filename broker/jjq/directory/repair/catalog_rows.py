@@ -9,6 +9,7 @@ import pyarrow as pa
 
 from jjq.base.clock import now_us
 from jjq.catalog.base import Catalog
+from jjq.catalog.file_links import LINK_TABLES, link_topics
 from jjq.catalog.released_names import drop_lost_releases
 from jjq.catalog.rows import (
     PartitionRow,
@@ -119,7 +120,7 @@ def restore_writer(catalog: Catalog, writer: WriterInfo, batches: Mapping[int, K
 _COPIED_TABLES = (
     *("channels", "channel_partitions", "channel_leases", "versions", "version_details", "feed_versions"),
     *("version_user_metadata", "objects", "object_references", "pushed", "pipes", "pipe_positions", "pipe_rescues"),
-    "changed_blocks",
+    *("changed_blocks", *LINK_TABLES),
 )
 _STALE_PIPE = (
     "the catalog was rebuilt, so the pipe's position may not match its target; run `jjq pipe rebuild`, "
@@ -162,9 +163,10 @@ def carry_over(older_catalog: Catalog, catalog: Catalog, move: Callable[[Stateme
             tx.run("fill_channel_partitions", topic_id=topic_id)
 
 
-def restore_garbage(catalog: Catalog, paths: Sequence[str], due_at: int) -> None:
+def restore_garbage(catalog: Catalog, paths: Sequence[str], deleted_topics: Sequence[TopicRow], now: int) -> None:
     with catalog.driver.write(durable=True) as tx:
-        add_garbage(tx, paths, due_at)
+        add_garbage(tx, paths, now)
+        link_topics(tx, deleted_topics, now)
 
 
 def fill_positions(catalog: Catalog) -> int:

@@ -82,6 +82,7 @@ class CatalogRebuild:
         self._topics: dict[str, RecoveredTopic] = {}
         self._candidates: dict[PartitionId, list[Candidate]] = {}
         self._garbage: list[str] = []
+        self._deleted_topics: list[TopicRow] = []
         self._base_snapshots: list[TableSnapshot] = []
         self._appended_at: dict[str, int] = {}  # by topic ID
 
@@ -99,7 +100,7 @@ class CatalogRebuild:
             restore_base_snapshot(catalog, snapshot)
         self._restore_writers(catalog, manifests)
         self._restore_consumers(catalog)
-        restore_garbage(catalog, self._garbage, now_us())
+        restore_garbage(catalog, self._garbage, self._deleted_topics, now_us())
 
     # Topics
 
@@ -109,6 +110,7 @@ class CatalogRebuild:
             file = topic_file.read(self._root, directory.name)
             if file is not None and file.deleted:
                 self._garbage.append(layout.topic_key(directory.name))
+                self._deleted_topics.append(file.row)
             elif topic := self._recover_topic(directory, file):
                 self._topics[topic.row.id] = topic
         for catalog in self._trusted_catalogs:

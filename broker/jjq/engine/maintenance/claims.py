@@ -2,11 +2,11 @@
 
 import contextlib
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from jjq.model import TopicRow
 from jjq.storage.context import Context
-from jjq.storage.coordinator import RETRY_S, wait_for_lock
+from jjq.storage.coordinator import RETRY_S, Duty, wait_for_lock
 
 
 def partition_name(topic_id: str, partition: int) -> str:
@@ -34,3 +34,15 @@ def claim_topic(context: Context, topic: TopicRow, wait_s: float) -> Iterator[bo
                     break
                 time.sleep(RETRY_S)
         yield not unclaimed_partitions
+
+
+def await_release(context: Context, duty: Duty, names: Iterable[str], wait_s: float) -> bool:
+    """Waits until the work that has claimed these names has ended. Returns False after a timeout of `wait_s`."""
+    deadline = time.monotonic() + wait_s
+    busy_names = set(names)
+    while True:
+        with context.coordinator.claim(duty, busy_names) as free_names:
+            busy_names = busy_names - free_names
+        if not busy_names or time.monotonic() >= deadline:
+            return not busy_names
+        time.sleep(RETRY_S)

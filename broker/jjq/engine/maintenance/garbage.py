@@ -50,6 +50,18 @@ class GarbageCollector:
     def collect_all(self) -> None:
         self._collect(None)
 
+    def drop_spent_links(self) -> None:
+        """Forgets the tables of deleted topics whose files have all gone; see `catalog/file_links.py`."""
+        links = self._context.catalog.links
+        grace_us = self._grace_us
+        if not links.may_have_spent(self._run.now() - grace_us):
+            return
+        if self._run.grace_us is None and self._context.cold.is_set():
+            grace_us = (
+                self._context.cold.grace_us()
+            )  # until then, most links are needed, so the search would be in vain
+        links.drop_spent(self._run.now() - grace_us)
+
     def _collect(self, due_by: int | None) -> None:
         """Removes the obsolete files that are due by the time `due_by`, or all of them if that is None."""
         history = self._context.catalog.history

@@ -37,7 +37,7 @@ from jjq.reports import MaintenanceReport, Progress
 from jjq.storage.context import Context
 from jjq.storage.coordinator import Duty
 from jjq.storage.space import WritePurpose, writing_for
-from jjq.storage.upkeep import URGENT_BACKLOG, ExpiredSegments, MaintenanceRun
+from jjq.storage.upkeep import URGENT_BACKLOG, ExpiredSegments, MaintenanceRun, PendingUpload
 
 _EPHEMERAL_IDLE_US = 3_600_000_000  # an ephemeral topic without holders is deleted after this long
 _WORTH_SEALING_BYTES = 64 << 10  # reclaiming leaves a topic open if all its active segments are smaller
@@ -208,6 +208,8 @@ class Maintenance:
         self._try_step("garbage", self._garbage.collect)
         for label, step in self._housekeeping.steps(topics, thorough=thorough and not self._stop.is_set()):
             self._try_step(label, step)
+        if thorough:
+            self._try_step("file links", self._garbage.drop_spent_links)
 
     def _try_step(self, label: str, step: Callable[..., object], *arguments: object) -> bool:
         """Reports a step's failure instead of raising it, so that the remaining steps run. Returns whether it worked."""
@@ -425,6 +427,12 @@ class Maintenance:
         if is_earlier(topic.name):
             self._catalog.dormant.wake(topic.id)
         self._history.move_bases_now(topic, end_offsets, waits=waits)
+
+    def pending_uploads(self) -> list[PendingUpload]:
+        return self._housekeeping.pending_uploads()
+
+    def abort_uploads(self, keys: Sequence[str]) -> None:
+        self._housekeeping.abort_uploads(keys)
 
     def remove_files(self, topics: list[TopicRow]) -> None:
         """Removes the obsolete files that `may_remove` accepts, once the cold store has the files that replace them."""

@@ -11,7 +11,7 @@ import contextlib
 from collections.abc import Iterator
 
 from jjq.api.jobs import MaySee
-from jjq.engine import topics
+from jjq.engine import erasure, topics
 from jjq.engine.early_closes import close_early
 from jjq.engine.maintenance import claims, splitting
 from jjq.engine.maintenance.file_removal import WAIT_S, FileRemoval, busy_error
@@ -19,7 +19,6 @@ from jjq.engine.maintenance.vacuum_copies import find_downstream_copies
 from jjq.engine.maintenance.vacuum_plan import NO_PERIOD, BaseMove, VacuumPlan, VacuumPlanner, default_period_us
 from jjq.engine.maintenance.vacuum_readers import ReaderWait, name_readers, refusal_error
 from jjq.engine.maintenance.vacuum_stranding import StrandedReader, check_readers
-from jjq.engine.swaps import hidden_topics
 from jjq.errors import StoreError, TopicDeleted
 from jjq.model import TopicRow
 from jjq.reports import VacuumReport
@@ -91,7 +90,7 @@ class Vacuum:
         context = self._context
         self._files.prepare(plan.topic)
         old_ids = {row.id for row in plan.old_topics}
-        hidden_topics.erase(context, self._name, lambda row: row.id in old_ids)  # first, as a draft holds bases back
+        erasure.erase(context, self._name, lambda row: row.id in old_ids)  # first, as a draft holds bases back
         moved_all = all(self._try_move_bases(move, waits=waits) for move in plan.base_moves)
         return moved_all and topics.find(context, self._name).id == plan.topic.id
 

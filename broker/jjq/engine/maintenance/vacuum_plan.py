@@ -9,9 +9,8 @@ import pyarrow as pa
 from jjq.base.delta_properties import FILES_PROPERTY, parse_interval_us
 from jjq.catalog import commit_times
 from jjq.config import DAY_US
-from jjq.engine import topics
+from jjq.engine import inventory, topics
 from jjq.engine.feed_commits import FeedCommits
-from jjq.engine.swaps import hidden_topics
 from jjq.engine.swaps.correction_drafts import topics_being_corrected
 from jjq.engine.topic_log import open_topic
 from jjq.errors import Hint, InvalidArgument, TopicInUse
@@ -73,7 +72,7 @@ class VacuumPlanner:
         topic = topics.find(context, name)
         if topic.settings.ephemeral and _replaces_by_key(topic):
             raise InvalidArgument(f"topic {name!r} is ephemeral, so it cannot be vacuumed; empty or delete it instead")
-        hidden_rows = hidden_topics.list_with_times(context, name)
+        hidden_rows = inventory.list_with_times(context, name)
         if self._replaced_ids is None:
             self._replaced_ids = {row.id for row, _ in hidden_rows if is_replaced(row.name)}
         old_topics = []

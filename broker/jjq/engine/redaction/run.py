@@ -24,7 +24,6 @@ from jjq.engine.redaction.replacing import TopicSegment, level_of_copy, replace_
 from jjq.engine.redaction.selection import RedactionSelection, check_topic
 from jjq.engine.redaction.shared_files import FileKey, FileUse, SearchedFile
 from jjq.engine.transactions.pending_transactions import PendingTransactions
-from jjq.engine.write.objects import locate_orphans
 from jjq.errors import DamagedSegment, DataLoss, JjqError, StoreError, TopicDeleted
 from jjq.filters.pruning import intersect
 from jjq.format.projection import output_schema, project
@@ -276,7 +275,6 @@ class Redaction:
             if columns := self._selection.time_columns():
                 self._erased_times = [ErasedTimes(None, columns, self._match_ranges)]
             self.save_state(finished=False)
-            locate_orphans(self._context, self._context.topic_row(self.topic.id).name)
 
     def _keep_state_unfinished(self) -> None:
         if self._erased_times and self._context.topic_row(self.topic.id).state.redacted.finished:

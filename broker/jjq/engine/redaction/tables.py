@@ -6,9 +6,10 @@ from jjq.api.backend import RedactionStep
 from jjq.api.redaction import erase_replaced_hint
 from jjq.api.topic import Topic
 from jjq.catalog.pipes import PipeCatalog
+from jjq.engine import erasure, inventory
 from jjq.engine.redaction.run import Redaction, SearchedFiles, record_ranges
 from jjq.engine.redaction.selection import POSITION_COLUMNS, RedactionSelection, is_redactable
-from jjq.engine.swaps import hidden_topics
+from jjq.engine.write.objects import locate_orphans
 from jjq.errors import InvalidArgument
 from jjq.model import TopicRow, is_replaced
 from jjq.plans.preconditions import check_may_change
@@ -49,6 +50,8 @@ class TableRedaction:
         self._wake_replaced_topics()
         for redaction in pending:  # all of them first, because a rewrite changes every topic that shares the file
             redaction.begin_rewrites()
+        if any(redaction.has_matches for redaction in pending):
+            locate_orphans(self._context, {redaction.topic.id for redaction in self.redactions})
         for redaction in pending:
             yield from redaction.rewrite()
         for redaction in pending:
@@ -66,7 +69,7 @@ class TableRedaction:
         self._wake_replaced_topics()  # again, since maintenance may have run before the rewrites
         # An overwrite that has no draft to erase yet notices the redaction by this saved state.
         self.current.save_state(finished=False)
-        hidden_topics.erase(self._context, topic.name, lambda row: not is_replaced(row.name))
+        erasure.erase(self._context, topic.name, lambda row: not is_replaced(row.name))
         pipes = PipeCatalog(self._context.catalog.driver)
         for pipe in (pipe for pipe in pipes.all() if pipe.source_id == topic.id):
             is_stopped_at_record = pipe.state == "stopped" and any(
@@ -84,7 +87,7 @@ class TableRedaction:
 
 def replaced_rows(context: Context, topic: Topic) -> list[TopicRow]:
     """Returns a topic's replaced topics. Retired ones count too, since streams and running reads still use them."""
-    rows = [row for row, _ in hidden_topics.list_with_times(context, topic.name) if is_replaced(row.name)]
+    rows = [row for row, _ in inventory.list_with_times(context, topic.name) if is_replaced(row.name)]
     topic.refresh()  # raises TopicDeleted if the list is that of a later topic
     return rows
 

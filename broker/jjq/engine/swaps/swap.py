@@ -22,7 +22,7 @@ from jjq.catalog.transactions import check_committable
 from jjq.catalog.views import check_no_view
 from jjq.catalog.writers import add_batch, known_batch
 from jjq.columns.declared_key import without_deleted
-from jjq.engine import topics
+from jjq.engine import erasure, topics
 from jjq.engine.early_closes import close_early
 from jjq.engine.swaps import (
     hidden_topics,
@@ -36,7 +36,7 @@ from jjq.engine.swaps.correction_drafts import (
     used_end_offsets,
 )
 from jjq.engine.swaps.drafts import OpenTopic, stage_for_draft
-from jjq.engine.swaps.hidden_topics import draft_to_swap, earlier_name, erase_after_rename
+from jjq.engine.swaps.hidden_topics import earlier_name
 from jjq.engine.swaps.raised_drafts import discard_draft, raise_offsets, starts_too_low
 from jjq.engine.swaps.renamed_rows import (
     COPY_OF_REPLACED,
@@ -229,7 +229,7 @@ def swap_once(
     context: Context, open_topic: OpenTopic, name: str, expected: TopicOffsets | None, batch: CommitRequest
 ) -> TopicRow:
     """Adds the batch's staged files to the draft `name`, and swaps the draft in. See `Store.swap_topic`."""
-    draft_row = draft_to_swap(context, name)
+    draft_row = erasure.draft_to_swap(context, name)
     if not (batch.staged or draft_row.draft.copied):
         return _swap_replacement(context, open_topic, draft_row, expected, batch)
     # A failure deletes the draft, or a retry would add the rows to it again.
@@ -343,7 +343,7 @@ def rename(context: Context, name: str, new_name: str) -> TopicRow:
         except _Replaced:
             row = topics.find(context, name)
     try:
-        erase_after_rename(context, name, renamed_topic)
+        erasure.erase_left_behind(context, new_name)
     except JjqError as error:  # the rename has succeeded
         _log.warning("maintenance will delete the drafts of topic %r: %s", name, error)
     return renamed_topic
@@ -361,13 +361,14 @@ def _rename_table(context: Context, row: TopicRow, new_name: str) -> TopicRow:
         earlier_name(topic): replaced_name(new_name, topic.id) for topic in hidden_topics.find_replaced(context, name)
     }
 
-    def plan(_: Statements, topics_by_name: Mapping[str, TopicRow], _offsets: OffsetsOf) -> dict[str, str]:
+    def plan(tx: Statements, topics_by_name: Mapping[str, TopicRow], _offsets: OffsetsOf) -> dict[str, str]:
         if name not in topics_by_name:
             raise context.catalog.deleted_error(row.id)
         if new_name in topics_by_name:
             raise _exists_error(new_name)
         if topics_by_name[name].id != row.id:
             raise _Replaced
+        erasure.record_rename(tx, row, new_name, moves, context.now_us())
         return moves
 
     new_topics = _move(context, [*moves, *moves.values()], plan)

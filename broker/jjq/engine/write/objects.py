@@ -10,7 +10,7 @@ import contextlib
 import itertools
 import logging
 import uuid
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import IO, Any
 lazy import tempfile
 
@@ -22,7 +22,7 @@ from jjq.base.error_causes import raise_unless_damage
 from jjq.catalog.continuations import successor
 from jjq.catalog.snapshot_rows import BASE_REFERENCE_FLAG
 from jjq.columns import compute as pc
-from jjq.errors import DamagedSegment, InvalidArgument, JjqError, StoreClosed, StoreError
+from jjq.errors import DamagedSegment, InvalidArgument, JjqError, StoreClosed, StoreError, TopicDeleted
 from jjq.format.sealed import BATCH_BYTES
 from jjq.model import Position
 from jjq.storage.bucket.large_objects import download
@@ -93,23 +93,34 @@ def _reserve(context: Context, topic_id: str, data: ObjectUpload) -> str:
     return reference
 
 
-def locate_orphans(context: Context, name: str) -> None:
-    """Finds the records of a topic's orphans, which are references to large objects that have no position yet.
+def locate_orphans(context: Context, topic_ids: Collection[str]) -> None:
+    """Finds the records of the orphans in a table's topics, which are references that have no position yet.
 
-    A redaction needs the positions to delete the objects of the records that it erases.
+    An erasure needs the positions to delete the objects of the records that it erases. An orphan stays if none of the
+    topics has such a record, because its commit may yet follow.
     """
     references = context.catalog.objects
     now = context.now_us()
-    all_orphans = references.orphans(now + _MARGIN_US)
-    topic = context.catalog.topic(name) if all_orphans else None
-    if topic is None:
-        return
-    orphans = {reference: digest for reference, digest, topic_id in all_orphans if topic_id == topic.id}
-    if orphans:
-        records = list(_find_records(context, topic.id, set(orphans.values())))
-        committed_digests = {record["hash"] for record in records}
-        located_references = [reference for reference, digest in orphans.items() if digest in committed_digests]
-        references.resolve_orphans(topic.id, located_references, records, now)
+    _settle_dead_pushes(context, now)
+    all_orphans = _group_orphans(references.orphans(now + _MARGIN_US))
+    orphans_by_topic = {topic_id: orphans for topic_id, orphans in all_orphans.items() if topic_id in topic_ids}
+    records_by_topic = {}
+    for topic_id, orphans in orphans_by_topic.items():
+        with contextlib.suppress(TopicDeleted):
+            records_by_topic[topic_id] = list(_find_records(context, topic_id, set(orphans.values())))
+    committed_digests = {record["hash"] for records in records_by_topic.values() for record in records}
+    for topic_id, records in records_by_topic.items():
+        orphans = orphans_by_topic[topic_id]
+        if located_references := [reference for reference, digest in orphans.items() if digest in committed_digests]:
+            references.resolve_orphans(topic_id, located_references, records, now)
+
+
+def _group_orphans(orphans: Iterable[tuple[str, str, str]]) -> dict[str, dict[str, str]]:
+    """Returns the digest of each reference, by topic ID."""
+    orphans_by_topic: dict[str, dict[str, str]] = {}
+    for reference, digest, topic_id in orphans:
+        orphans_by_topic.setdefault(topic_id, {})[reference] = digest
+    return orphans_by_topic
 
 
 def open_object(context: Context, digest: str) -> IO[bytes]:
@@ -129,12 +140,7 @@ def sweep(context: Context) -> tuple[int, int]:
     references = context.catalog.objects
     now = context.now_us()
     references.drop_expired_references(now, _MARGIN_US)
-    if references.has_pending() or context.objects.has_unfinished():
-        # Without running uploads, everything unfinished belongs to a dead push. Otherwise this waits for a later run.
-        with context.coordinator.objects_lock(shared=False) as is_locked:
-            if is_locked:
-                references.mark_orphans(now)
-                context.objects.remove_unfinished()
+    _settle_dead_pushes(context, now)
     _resolve_orphans(context, now)
     sizes = []
     for digest, size in references.list_unreferenced():
@@ -143,13 +149,20 @@ def sweep(context: Context) -> tuple[int, int]:
     return len(sizes), sum(sizes)
 
 
+def _settle_dead_pushes(context: Context, now: int) -> None:
+    references = context.catalog.objects
+    if references.has_pending() or context.objects.has_unfinished():
+        # Without running uploads, everything unfinished belongs to a dead push. Otherwise this waits for a later run.
+        with context.coordinator.objects_lock(shared=False) as is_locked:
+            if is_locked:
+                references.mark_orphans(now)
+                context.objects.remove_unfinished()
+
+
 def _resolve_orphans(context: Context, now: int) -> None:
     """Replaces the references of dead pushes with references to the records that really exist, if any."""
     references = context.catalog.objects
-    orphans_by_topic: dict[str, dict[str, str]] = {}
-    for reference, digest, topic_id in references.orphans(now - _MARGIN_US):
-        orphans_by_topic.setdefault(topic_id, {})[reference] = digest
-    for topic_id, orphans in orphans_by_topic.items():
+    for topic_id, orphans in _group_orphans(references.orphans(now - _MARGIN_US)).items():
         try:
             records = list(_find_records(context, topic_id, set(orphans.values())))
         except StoreClosed:

@@ -63,6 +63,12 @@ def object_key(digest: str, attempt: str) -> str:
     return f"{OBJECTS}/{digest}-{attempt}"
 
 
+def digest_of(key: str) -> str | None:
+    """Returns the digest in a large object's key, or None for any other key."""
+    folder, _, name = key.partition("/")
+    return name.partition("-")[0] if folder == OBJECTS else None
+
+
 class CopyDetector(Protocol):
     """Finds copies of a store that have the same home."""
 

@@ -182,7 +182,7 @@ async def delete_topic(request: Request) -> None:
     "POST",
     "/api/topics/{topic}/empty",
     "topic.empty",
-    "Discard all records. Offsets are not reset.",
+    "Discard all records and replaced topics. Offsets are not reset.",
     parameters=[TOPIC],
 )
 async def empty_topic(request: Request) -> None:

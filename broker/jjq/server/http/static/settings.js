@@ -87,7 +87,7 @@ function topicControls(topic) {
   });
   return [
     pause,
-    dangerButton("Empty", `topic ${topic.name}`, "All its records are deleted permanently.", async () => {
+    dangerButton("Empty", `topic ${topic.name}`, "All its records and earlier versions are deleted permanently.", async () => {
       await request("POST", `${path}/empty`);
       notify(`Emptied topic ${topic.name}.`);
     }),

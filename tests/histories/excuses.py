@@ -129,9 +129,11 @@ def replaced_columns(case):
     return case.overlaps(Kind.REPLACE)
 
 
-@excuse("A write can fail if its topic is corrected and then erased meanwhile", Write, NO_TOPIC)
+@excuse(
+    "A write can fail if its topic is corrected and then erased meanwhile", Write, {*NO_TOPIC, "staged_file_missing"}
+)
 def erased_during_write(case):
-    return case.overlaps(Kind.CORRECT) and case.overlaps(Kind.ERASE)
+    return case.overlaps(Kind.CORRECT) and case.overlaps(Kind.ERASE, Kind.EMPTY)
 
 
 @excuse("A restore fails if its records have been removed", Write, {"data_loss", "invalid_argument"})

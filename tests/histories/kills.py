@@ -1,4 +1,4 @@
-"""Kills writers, maintenance and the broker with SIGKILL during a history on a directory."""
+"""Kills writers, maintenance and the broker with SIGKILL during a history."""
 
 import contextlib
 import os
@@ -9,6 +9,7 @@ from collections import Counter
 from multiprocessing.connection import Connection
 from typing import Any
 
+from jjq.postgres.connection import Connection as PostgresConnection
 from tests.histories.clients import Client, Site
 from tests.histories.history import KILLED, Kind, Write
 from tests.histories.processes import in_fork
@@ -19,7 +20,7 @@ FILE_CHANGES = {os.fsync, os.replace, os.rename, os.link, os.unlink, os.pwrite, 
 
 
 def run_and_kill(pipe: Connection, writer: Writer, operation: str, step: int, *, only_commits: bool = False) -> bool:
-    """Runs an operation in a process that dies after that many changes of files or the catalog.
+    """Runs an operation in a process that dies after that many changes of files or the catalog, or database requests.
 
     Returns False if the operation finished first.
     """
@@ -49,12 +50,13 @@ def _run_until_killed(pipe: Connection, writer: Writer, operation: str, step: in
     def count(frame: Any, event: str, function: Any) -> None:
         nonlocal step
         call = writer.current
-        if event != "c_return" or not is_change(function) or not isinstance(call, Write):
+        is_request = event == "call" and frame.f_code is PostgresConnection.wait.__code__
+        if not (is_request or (event == "c_return" and is_change(function))) or not isinstance(call, Write):
             return
         step -= 1
         if step == 0:
             call.error = KILLED
-            call.message = f"after {function.__name__} in {frame.f_code.co_name}"
+            call.message = "before a request" if is_request else f"after {function.__name__} in {frame.f_code.co_name}"
             call.is_uncertain = True
             writer.calls.append(call)
             writer.current = None

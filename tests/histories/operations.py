@@ -92,7 +92,7 @@ def push_many(w: Writer) -> None:
 def push_file(w: Writer) -> None:
     (row,) = w.new_rows(1)
     with w.appending(Kind.PUSH, w.adding([row])):
-        w.handle.push_file(b"object %d" % row.n, w.value(row), **w.metadata(row))
+        w.handle.push_file(b"object %d;" % row.n, w.value(row), **w.metadata(row))
 
 
 @operation(WRITER)

@@ -15,7 +15,7 @@ EPOCH = datetime.fromtimestamp(0, UTC)
 
 
 def values_of(row: Row) -> dict[str, Any]:
-    return {"id": row.id, "day": row.id // IDS_PER_DAY, "n": row.n, "note": f"note {row.n}"}
+    return {"id": row.id, "day": row.id // IDS_PER_DAY, "n": row.n, "note": f"note {row.n};"}
 
 
 def json_of(row: Row) -> bytes:

@@ -5,6 +5,7 @@ import random
 
 import pytest
 
+from tests.histories.erasure import check_erasure
 from tests.histories.kills import run_and_kill
 from tests.histories.overlaps import two_writers
 from tests.histories.rows import KEYED, RAW, SHAPES, TYPED
@@ -18,7 +19,9 @@ BACKENDS = ["directory", "directory-broker", "postgres", "postgres-broker"]
 
 def check_mix(processes, site, mix):
     print(site, mix, sep="\n")
-    check(run_mix(processes, site, mix))
+    history = run_mix(processes, site, mix)
+    check(history)
+    check_erasure(site, history)
 
 
 def check_seed(processes, sites, backend, shape, seed, **size):

@@ -66,7 +66,7 @@ class TopicConfig:
     max_records, when_full: the approximate capacity of an ephemeral topic (default 10,000), and its policy when
         full: `drop_oldest`, `drop_newest` or `refuse`. Dropped records are counted.
     kafka_settings: the names and values that Kafka's clients gave, kept to be reported back to them. A change takes a
-        mapping, in which None removes a name. It applies nothing.
+        mapping, in which None removes a name. Only `delete.retention.ms` is applied from here.
     comment, properties: a description, and names with text values of your own. A change of `properties` takes a
         mapping, in which None removes a name.
     boot_id: the boot that an ephemeral topic belongs to, set by the store.
@@ -195,12 +195,12 @@ class TopicConfig:
 
     @property
     def delete_retention_us(self) -> int:
-        """How long a base keeps deletes: Kafka's `delete.retention.ms`, if a Kafka client has set it or compaction."""
-        settings = {} if self.sequence_by else dict(self.kafka_settings)
-        try:
+        """How long a base keeps deletes: Kafka's `delete.retention.ms`, by default a day if a Kafka client set compaction."""
+        settings = dict(self.kafka_settings)
+        with contextlib.suppress(KeyError, ValueError):
             return max(0, int(settings["delete.retention.ms"]) * 1000)
-        except KeyError, ValueError:
-            return DAY_US if "compact" in settings.get("cleanup.policy", "") else 0
+        kafka_compacts = "compact" in settings.get("cleanup.policy", "") or "max.compaction.lag.ms" in settings
+        return DAY_US if kafka_compacts else 0
 
     def to_dict(self) -> dict[str, Any]:
         return asdict(self) | {name: list(map(list, getattr(self, name))) for name in _MAPPINGS}  # as JSON returns it

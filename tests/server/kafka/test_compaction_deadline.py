@@ -21,15 +21,32 @@ def history_ms(broker):
     return history_us and history_us // 1000
 
 
-def test_value_leaves_at_the_deadline_and_its_tombstone_stays(broker):
+@pytest.mark.parametrize(
+    "settings",
+    [
+        None,
+        {"cleanup_policy": "compact"},
+        {"schema": {"id": int, "n": int}, "key": "id"},
+        {"schema": {"id": int, "n": int}, "key": "id", "timestamps": "producer", "kafka_settings": COMPACT},
+    ],
+    ids=["created by Kafka", "compacted", "keyed", "keyed and compacted"],
+)
+def test_value_leaves_at_the_deadline_and_its_tombstone_stays(broker, settings):
     wire = broker.wire()
-    assert Admin(wire).create("t", COMPACT | {MAX_LAG: "1", "delete.retention.ms": str(DAY_MS)}) == 0
-    wire.produce("t", batch([b"ann", b"bob", None], keys=[b"1", b"2", b"1"]))
+    admin = Admin(wire)
+    if settings is None:
+        assert admin.create("t", COMPACT) == 0
+    else:
+        broker.store.create_topic("t", **settings)
+    assert admin.described("t")["delete.retention.ms"] == str(DAY_MS)
+    assert admin.alter("t", (MAX_LAG, SET, "1")) == 0
+    assert admin.described("t")["delete.retention.ms"] == str(DAY_MS)
+    wire.produce("t", batch([b'{"id":1,"n":1}', b'{"id":2,"n":1}', None], keys=[b"1", b"2", b"1"]))
     time.sleep(0.005)
     while broker.store.maintain().busy:
         time.sleep(0.01)
     records = records_in(wire.fetch("t", 0).records)
-    assert [(record.key, record.value) for record in records] == [(b"2", b"bob"), (b"1", None)]
+    assert [(record.key, record.value is None) for record in records] == [(b"2", False), (b"1", True)]
 
 
 @pytest.mark.slow
@@ -77,6 +94,25 @@ def test_history_that_was_set_through_jjq_is_reported_and_not_reset(broker):
     assert admin.described("t")[MAX_LAG] == str(DAY_MS)
     assert admin.replace("t", COMPACT) == 0
     assert history_ms(broker) == DAY_MS
+
+
+@pytest.mark.slow
+def test_tombstones_keep_their_day_when_the_default_history_replaces_the_deadline(serve):
+    broker = serve(compact_history="1 s")
+    broker.store.create_topic("t", cleanup_policy="compact")
+    admin = Admin(broker.wire())
+    assert admin.alter("t", (MAX_LAG, SET, "5000")) == 0
+    assert admin.alter("t", (MAX_LAG, DELETE, None)) == 0
+    assert (history_ms(broker), admin.described("t")["delete.retention.ms"]) == (1000, str(DAY_MS))
+
+
+def test_reported_minimum_is_never_longer_than_the_history(broker):
+    broker.store.create_topic("t", cleanup_policy="compact", history="1 s")
+    admin = Admin(broker.wire())
+    assert admin.alter("t", (MIN_LAG, SET, "5000")) == 0
+    assert history_ms(broker) == 5000
+    broker.store.alter_topic("t", history="2 s")
+    assert admin.described("t")[MIN_LAG] == "2000"
 
 
 def test_keyed_topic_takes_the_deadline(broker):

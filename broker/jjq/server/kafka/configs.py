@@ -25,6 +25,7 @@ _LONG_MAX = (1 << 63) - 1
 _POLICY = "cleanup.policy"
 _MIN_LAG = "min.compaction.lag.ms"
 _MAX_LAG = "max.compaction.lag.ms"  # the deadline by which a replaced value leaves a compacted topic
+_DELETE_RETENTION = "delete.retention.ms"
 _RETENTION = ("retention.ms", "retention.bytes")
 _FLUSH = ("flush.messages", "flush.ms")
 # This key is in a topic's `kafka_settings` while its policy does not allow its history.
@@ -203,6 +204,12 @@ def _deadline_us(values: Mapping[str, str]) -> int | None:
     return int(text) * 1000 if re.fullmatch(r"\+?[0-9]{1,19}", text) and 0 < int(text) <= _FOREVER_MS else None
 
 
+def _minimum_us(values: Mapping[str, str]) -> int:
+    """Return the `min.compaction.lag.ms` among Kafka's values in microseconds."""
+    text = values.get(_MIN_LAG, "").strip()
+    return min(int(text), _FOREVER_MS) * 1000 if re.fullmatch(r"\+?[0-9]{1,19}", text) else 0
+
+
 def requires_keys(config: TopicConfig) -> bool:
     """Whether a Kafka client has asked for compaction. Topics of earlier releases go on accepting any record."""
     policies = _split_list(dict(config.kafka_settings).get(_POLICY, "")) if config.kafka_settings else []
@@ -226,6 +233,8 @@ class KafkaConfigs:
             elif (current_text := str(equivalent.show(config))) != str(equivalent.show(self._effective_defaults())):
                 self._values[name] = current_text
         self._correct_deadline()
+        if self._is_below_minimum(config.history_us):  # the history was shortened through jjq
+            self._values[_MIN_LAG] = str((config.history_us or 0) // 1000)
         self._initial_values = dict(self._values)
 
     def _correct_deadline(self) -> None:
@@ -241,6 +250,10 @@ class KafkaConfigs:
             self._values[_MAX_LAG] = str(_milliseconds(config.history_us))
         elif config.key or config.cleanup_policy == "compact" or self._misses_deadline():
             del self._values[_MAX_LAG]
+
+    def _is_below_minimum(self, history_us: int | None) -> bool:
+        """Whether a history would remove a value before `min.compaction.lag.ms`."""
+        return history_us is not None and history_us < _minimum_us(self._values)
 
     def _effective_defaults(self) -> TopicConfig:
         """Return the default settings, with the segment age that this topic's retention implies."""
@@ -278,7 +291,7 @@ class KafkaConfigs:
         defaults |= {name: value for name, (_, value) in _OTHER_SETTINGS.items() if value is not None}
         defaults["compression.type"] = "producer"
         if self._config.history_us:
-            defaults["delete.retention.ms"] = self._config.delete_retention_us // 1000
+            defaults[_DELETE_RETENTION] = self._config.delete_retention_us // 1000
         return [
             (name, str(value), name not in self._values) for name, value in sorted((defaults | self._values).items())
         ]
@@ -325,8 +338,11 @@ class KafkaConfigs:
         if not changed_names.isdisjoint((_MIN_LAG, _MAX_LAG, *_RETENTION)):
             self._check_deadline()
         policy = settings.get("cleanup_policy", self._config.cleanup_policy)
-        if is_new or _MAX_LAG in changed_names or policy != self._config.cleanup_policy:
+        changes_history = _MAX_LAG in changed_names or self._is_below_minimum(self._config.history_us)
+        if is_new or changes_history or policy != self._config.cleanup_policy:
             history_us = self._history_after_change(policy, default_history, is_new)
+            if self._is_below_minimum(history_us):
+                history_us = _minimum_us(self._values)
             # A topic without a key drops old values only while it is compacted. Any other policy suspends that history,
             # and leaves the history of its replaced topics, for which Kafka has no setting.
             if self._config.key or policy == "compact":
@@ -339,10 +355,18 @@ class KafkaConfigs:
                 replaced_us = self._config.replaced_history_us
                 settings["history"] = None if replaced_us is None else timedelta(microseconds=replaced_us)
                 stored_values[_SUSPENDED_HISTORY] = None if history_us is None or is_new else str(history_us)
+        if settings.get("history"):
+            stored_values |= self._preserve_delete_retention(stored_values)
         flushes = any(int(self._values.get(name, _LONG_MAX)) < _LONG_MAX for name in changed_names.intersection(_FLUSH))
         if flushes and not self._config.ephemeral:
             settings["sync"] = "always"
         return settings | {"kafka_settings": stored_values} if changed_names else {}
+
+    def _preserve_delete_retention(self, stored_values: Mapping[str, str | None]) -> dict[str, str]:
+        """Return a `delete.retention.ms` to store, if its default would otherwise end with the deadline's removal."""
+        retention_us = self._config.delete_retention_us
+        ends = retention_us and not self._config.changed({"kafka_settings": stored_values}).delete_retention_us
+        return {_DELETE_RETENTION: str(retention_us // 1000)} if ends and _DELETE_RETENTION not in self._values else {}
 
     def _check_deadline(self) -> None:
         """Refuse a `max.compaction.lag.ms` that conflicts with the minimum, as Kafka does, or that jjq cannot keep."""
@@ -378,6 +402,6 @@ class KafkaConfigs:
             return history_us
         if default_history is None or policy != "compact":
             return None
-        # The default is no shorter than the topic's settings promise to keep records.
-        minimums_us = (int(self._values.get(name, 0)) * 1000 for name in ("delete.retention.ms", _MIN_LAG))
-        return min(MAX_INT, max(parse_duration(default_history, "history") or 0, *minimums_us))
+        # The default is no shorter than the topic's settings promise to keep deletes.
+        delete_retention_us = int(self._values.get(_DELETE_RETENTION, 0)) * 1000
+        return min(MAX_INT, max(parse_duration(default_history, "history") or 0, delete_retention_us))

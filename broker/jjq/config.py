@@ -191,7 +191,7 @@ class TopicConfig:
     @property
     def unread_age_limit_us(self) -> int | None:
         """The age at which a record may be removed although a channel has not read it, if there is such a limit."""
-        return None if self.retention_waits else self.retention_us or self.history_us
+        return None if self.retention_waits else self.retention_us
 
     @property
     def delete_retention_us(self) -> int:

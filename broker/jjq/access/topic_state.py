@@ -110,10 +110,9 @@ class TopicState:
             self.refresh_for_write()  # the limit may have been raised
             limit_us = self.config.unread_age_limit_us
         if limit_us is not None and due_us - now_us >= limit_us:
-            setting = "retention" if self.config.retention_us else "history"
             advice = "use a shorter delay, or keep unread records with"
             raise InvalidArgument(
-                f"the delay does not end within the {setting} of topic {self.name!r}, {format_duration(limit_us)}, so "
+                f"the delay does not end within the retention of topic {self.name!r}, {format_duration(limit_us)}, so "
                 "the record would be removed before its delivery",
                 topic=self.name,
                 hint=Hint(

@@ -14,12 +14,12 @@ from jjq.catalog.leases import (
     Grant,
     LeaseBitmap,
     LeaseChanges,
-    Leasing,
     Offer,
     RecordAddress,
     SizesNeeded,
     flush_all,
 )
+from jjq.catalog.leasing import Leasing
 from jjq.catalog.rows import Driver, Statements
 from jjq.errors import JjqError, StoreError
 

@@ -23,7 +23,7 @@ from jjq.api.topic import Topic
 from jjq.base.background import map_concurrently
 from jjq.base.checks import MAX_INT
 from jjq.columns.records import METADATA
-from jjq.engine.bases import BaseReplaced, base_snapshots_of, read_base_rows
+from jjq.engine.bases import BaseReplaced, base_snapshots_of, find_missing_offset, read_base_range, read_base_rows
 from jjq.engine.topic_log import context_of, log_reader
 from jjq.errors import DamagedSegment, DataLoss, JjqError, TopicDeleted
 from jjq.format.sealed import BATCH_BYTES, rebatch
@@ -43,7 +43,8 @@ _POLL_S = 0.05  # without notifications
 class PartitionRequest(NamedTuple):
     """A position to read from, and the limits of its batch. Without a lineage, reused offsets go unnoticed.
 
-    With `with_base`, a position that would have expired gets the rows of the partition's base snapshot.
+    With `with_base`, a position that would have expired gets the rows of the partition's base snapshot. With
+    `reports_gaps` too, a read that finds no such row gives a `ReadLoss`, and so does the base's missing offset.
     """
 
     topic: Topic
@@ -53,16 +54,18 @@ class PartitionRequest(NamedTuple):
     max_rows: int = MAX_ROWS
     max_bytes: int = BATCH_BYTES
     with_base: bool = False
+    reports_gaps: bool = False
 
 
 class ReadLoss(NamedTuple):
     """Why a position cannot be read. Reading can resume at `error.earliest`.
 
     The records have `expired`, are `missing` because a repair gave them up, or the end of the log was `rewound` to
-    before the position by a power cut, failover or restore.
+    before the position by a power cut, failover or restore. A delete that a base has erased is `missing` too. The last
+    records of a base may have been `replaced` by later ones, which loses nothing.
     """
 
-    kind: Literal["expired", "missing", "rewound"]
+    kind: Literal["expired", "missing", "rewound", "replaced"]
     error: DataLoss
 
 
@@ -226,44 +229,53 @@ class PartitionRead:
         The rows of a base snapshot always have `_offset`. After the last of them, `next_offset` is the snapshot's end.
         """
 
-        def start(slices: list[Slice]) -> Iterator[pa.RecordBatch]:
+        def start(slices: list[Slice]) -> Iterator[pa.RecordBatch] | ReadLoss:
             if (base_snapshot := self.base_snapshot) is not None:
-                batches = self._base_rows(base_snapshot, self.schema((), columns), metadata)
-            elif not slices:
+                return self._base_batches(base_snapshot, self.schema((), columns), metadata)
+            if not slices:
                 return iter(())
-            else:
-                if any(log_slice.cold_url for log_slice in slices):
-                    slices = self._slices = slices[:max_objects]
-                cache = pins or context_of(self.request.topic).hot.consumer_access
-                batches = self.reader.read(slices, self.schema(slices, columns), metadata, self.max_bytes, cache=cache)
-            return self._advance_through(next(batches, None), batches, base_snapshot)
+            if any(log_slice.cold_url for log_slice in slices):
+                slices = self._slices = slices[:max_objects]
+            cache = pins or context_of(self.request.topic).hot.consumer_access
+            batches = self.reader.read(slices, self.schema(slices, columns), metadata, self.max_bytes, cache=cache)
+            return self._advance_through(next(batches, None), batches, None)
 
         return self.read_or_loss(start)
 
-    def _base_rows(
+    def _base_batches(
         self, base_snapshot: TableSnapshot, user_schema: pa.Schema, metadata: Sequence[str]
-    ) -> Iterator[pa.RecordBatch]:
-        rows = read_base_rows(self.request.topic, base_snapshot, self.request.offset, user_schema, metadata)
-        return rebatch(rows, self.max_bytes, self.request.max_rows)
+    ) -> Iterator[pa.RecordBatch] | ReadLoss:
+        topic, partition, offset, *_ = self.request
+        missing_offset = find_missing_offset(topic, base_snapshot, offset) if self.request.reports_gaps else None
+        end = base_snapshot.end if missing_offset is None else missing_offset
+        rows = read_base_rows(topic, base_snapshot, offset, user_schema, metadata, end)
+        batches = rebatch(rows, self.max_bytes, self.request.max_rows)
+        first_batch = next(batches, None)
+        if first_batch is not None or not self.request.reports_gaps:
+            return self._advance_through(first_batch, batches, end)
+        if missing_offset is None:
+            details = {"topic": topic.name, "partition": partition, "asked": offset, "earliest": end}
+            return ReadLoss("replaced", DataLoss("replaced records", **details, lost=0, replaced=True))
+        return _missing_delete_loss(topic, partition, missing_offset)
 
     def _advance_through(
         self,
         first_batch: pa.RecordBatch | None,
         later_batches: Iterator[pa.RecordBatch],
-        snapshot: TableSnapshot | None,
+        base_end: int | None,
     ) -> Iterator[pa.RecordBatch]:
-        """Yields the batches, advancing `next_offset` past each.
+        """Yields the batches, advancing `next_offset` past each. `base_end` is where the rows end if they are a base's.
 
         A read error ends them, and recurs in the next read.
         """
         with contextlib.suppress(JjqError, BaseReplaced):
             for batch in itertools.chain(() if first_batch is None else (first_batch,), later_batches):
                 self.next_offset = (
-                    self.next_offset + len(batch) if snapshot is None else batch["_offset"][-1].as_py() + 1
+                    self.next_offset + len(batch) if base_end is None else batch["_offset"][-1].as_py() + 1
                 )
                 yield batch
-            if snapshot is not None:
-                self.next_offset = snapshot.end
+            if base_end is not None:
+                self.next_offset = base_end
 
     def schema(self, slices: Sequence[Slice], columns: Sequence[str] | None = None) -> pa.Schema:
         """The columns to read from these slices."""
@@ -288,11 +300,15 @@ class PartitionRead:
         return loss
 
     def read_surviving(self) -> Iterator[pa.RecordBatch]:
-        """Returns all the requested records that still exist, with METADATA."""
-        _, partition, offset, _, rows, max_bytes, _ = self.request
-        slices = self.reader.plan(partition, offset, min(self.offsets.end, offset + rows), skip_lost=True)
-        cache = context_of(self.request.topic).hot.consumer_access
-        return self.reader.read(slices, self.schema(slices), METADATA, max_bytes, cache=cache)
+        """Returns all the requested records that the log or its base still has, with METADATA."""
+        topic, partition, offset, _, rows, max_bytes, *_ = self.request
+        end = min(self.offsets.end, offset + rows)
+        slices = self.reader.plan(partition, offset, end, skip_lost=True)
+        # The base is looked up after the plan, so it has any records that the log has just dropped.
+        base_rows = read_base_range(topic, partition, offset, slices[0].start if slices else end, METADATA)
+        cache = context_of(topic).hot.consumer_access
+        log_rows = self.reader.read(slices, self.schema(slices), METADATA, max_bytes, cache=cache)
+        return itertools.chain(base_rows, log_rows)
 
 
 class LivePartitionRead(PartitionRead):
@@ -326,6 +342,15 @@ class LivePartitionRead(PartitionRead):
             if batch.base_offset < stop and rows
         )
         return self._advance_through(None, rebatch(batches, self.max_bytes), None)
+
+
+def _missing_delete_loss(topic: Topic, partition: int, offset: int) -> ReadLoss:
+    message = (
+        f"partition {partition} of topic {topic.name!r} no longer has some unread deletes or other records up to offset "
+        f"{offset}, so a copy may still have deleted keys and should be loaded from the table again"
+    )
+    details = {"topic": topic.name, "partition": partition, "asked": offset, "earliest": offset + 1}
+    return ReadLoss("missing", DataLoss(message, **details, lost=1))
 
 
 def rewind_loss(topic: Topic, partition: int, offset: int, resume_offset: int) -> ReadLoss:

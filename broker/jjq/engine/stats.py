@@ -14,6 +14,7 @@ from jjq.catalog.meta_keys import Meta
 from jjq.catalog.uploads import Tiers
 from jjq.engine.channels.channel import all_channels
 from jjq.engine.consume import groups, subscriber_admin
+from jjq.engine.consume.cursors import add_base_rows
 from jjq.engine.jobs.reader_list import ReaderList
 from jjq.engine.jobs.readers import describe_missing, describe_readers
 from jjq.engine.maintenance.scheduler import last_run
@@ -51,10 +52,18 @@ def stats(context: Context, topic: str | None = None, *, with_space: bool = True
         return handle, bulk_figures.topics.get(handle.id) or _topic_figures(context, handle)
 
     def describe_subscriber(subscriber: Subscriber) -> dict[str, Any]:
-        return _subscriber_stats(subscriber, bulk_figures.subscribers.get(subscriber.id) or subscriber.lag())
+        lags = bulk_figures.subscribers.get(subscriber.id)
+        if not lags:
+            lags = subscriber.lag()
+        elif subscriber.topic.row.has_bases:
+            lags = add_base_rows(subscriber.topic, lags)
+        return _subscriber_stats(subscriber, lags)
 
     def describe_channel(channel: Channel) -> dict[str, Any]:
-        return _channel_stats(channel, bulk_figures.channels.get(channel.id) or _channel_figures(channel))
+        channel_figures = bulk_figures.channels.get(channel.id)
+        if channel_figures is None or (channel_figures.is_before_start and channel.topic.row.has_bases):
+            channel_figures = _channel_figures(channel)
+        return _channel_stats(channel, channel_figures)
 
     listed_subscribers = subscriber_admin.find_all(context, topic)
     listed_channels = all_channels(context, topic)

@@ -45,10 +45,15 @@ class SnapshotWriter:
         # A copy, because Arrow pads a slice with the bytes that follow it, which may be those of a deleted row.
         self.file.write(batch.take(pa.arange(0, len(batch))))
 
-    def finish(self) -> None:
-        """Writes the key index after the batches, and then the footer, which locates the batches and index pages."""
+    def finish(self, deletes_from: int | None = None) -> None:
+        """Writes the key index after the batches, and then the footer, which locates the batches and index pages.
+
+        `deletes_from` is the offset from which the file has every delete that no later record has replaced.
+        """
         self.file.append(pa.py_buffer(b""))
         directory = {"offsets": self._offsets, "rows": self._rows} | self._index.append_to(self.file)
+        if deletes_from is not None:
+            directory["deletes_from"] = deletes_from
         self.file.finish({KEY: json.dumps(directory, separators=(",", ":")).encode()})
 
 
@@ -59,6 +64,7 @@ class SnapshotIndex:
         directory = json.loads(file.footer_metadata()[KEY])
         self.offsets: list[int] = directory["offsets"]  # of each batch's first row
         self._rows: list[int] = directory["rows"]
+        self.deletes_from: int | None = directory.get("deletes_from")
         self._keys = KeyIndex(directory)
 
     def batches_in(self, start: int, end: int) -> range:

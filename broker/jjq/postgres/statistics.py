@@ -43,7 +43,11 @@ def figures(driver: PostgresDriver, topic_id: str | None) -> StoreFigures | None
         dict(lags["subscriber"]),
         {
             channel_id: ChannelFigures(
-                paused, ChannelCounts(*counts), _oldest_age(lags["channel"][str(channel_id)]), consumers[channel_id]
+                paused,
+                ChannelCounts(*counts),
+                _oldest_age(lags["channel"][str(channel_id)]),
+                consumers[channel_id],
+                any(lag.position < lag.start for lag in lags["channel"][str(channel_id)]),
             )
             for channel_id, paused, *counts in channels
         },

@@ -159,11 +159,11 @@ def merge_snapshot_and_tail(
 
     def read_from_tail(offsets: pa.Array) -> Iterator[pa.RecordBatch]:
         rows = latest.records_at(offsets, wanted_slices, read, user_schema, metadata)
-        return (_erase_deletes(topic, batch) for batch in rows) if for_snapshot else rows
+        return (erase_deletes(topic, batch) for batch in rows) if for_snapshot else rows
 
     def erase_in_snapshot(rows: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         """With `sequence_by`, a bitmap snapshot returns the deletes as they are in the log."""
-        return (_erase_deletes(topic, batch) for batch in rows) if for_snapshot and topic.config.sequence_by else rows
+        return (erase_deletes(topic, batch) for batch in rows) if for_snapshot and topic.config.sequence_by else rows
 
     wanted_slices = intersect(tail, offset_ranges)
     rival_ranges = offset_ranges
@@ -266,7 +266,7 @@ def working_columns(
     return user_schema, tuple(dict.fromkeys((*metadata, "_key", "_offset")))
 
 
-def _erase_deletes(topic: TopicState, rows: pa.RecordBatch) -> pa.RecordBatch:
+def erase_deletes(topic: TopicState, rows: pa.RecordBatch) -> pa.RecordBatch:
     """Drops the deletes from a batch for a snapshot.
 
     With `sequence_by`, a late change must still lose to a delete, so the deletes stay. They keep only their offset,

@@ -1,7 +1,7 @@
 """Writes the file of a snapshot, for maintenance and repair. It is invisible until the catalog adds it."""
 
 import contextlib
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 
 import pyarrow as pa
@@ -22,17 +22,22 @@ STORED_METADATA = ("_timestamp", "_offset", "_key", "_headers")
 
 
 def write(
-    storage: Storage, config: TopicConfig, row: TableSnapshot, batches: Iterable[pa.RecordBatch]
+    storage: Storage,
+    config: TopicConfig,
+    row: TableSnapshot,
+    batches: Iterable[pa.RecordBatch],
+    deletes_from: Callable[[], int] | None = None,
 ) -> TableSnapshot:
     """Writes `batches` to a new snapshot file, and returns `row` with that file's ID, size and checksums.
 
-    The file is not durable until `SegmentSink.persist_snapshots` is called.
+    The file is not durable until `SegmentSink.persist_snapshots` is called. `deletes_from` is called after the last
+    batch; see `SnapshotWriter.finish`.
     """
     with _new_file(storage, row, config.compression) as file:
         writer = SnapshotWriter(file)
         for batch in rebatch(batches, BATCH_BYTES, BATCH_ROWS):
             writer.write(pa.RecordBatch.from_arrays(batch.select(file.schema.names).columns, schema=file.schema))
-        writer.finish()
+        writer.finish(None if deletes_from is None else deletes_from())
     return _with_file(row, file, file.rows)
 
 

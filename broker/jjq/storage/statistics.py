@@ -29,6 +29,7 @@ class ChannelFigures(NamedTuple):
     counts: ChannelCounts
     oldest_seconds: float | None  # see `Channel.oldest_seconds`
     consumers: list[ConsumerInfo]
+    is_before_start: bool = False  # of a partition's log, so that the figures lack any unread rows of its base
 
 
 class StoreFigures(NamedTuple):

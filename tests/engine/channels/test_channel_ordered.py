@@ -155,7 +155,7 @@ def test_busy_key_does_not_block_other_keys(consumer: Consumer, topic: jjq.Topic
 def test_lookahead_past_a_busy_key_is_limited(
     consumer: Consumer, topic: jjq.Topic, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("jjq.catalog.leases.MAX_PARKED", 10)
+    monkeypatch.setattr("jjq.catalog.leasing.MAX_PARKED", 10)
     topic.push_many([b"x%d" % n for n in range(30)], keys=["x"] * 30)
     push(topic, "y1")
     work = consumer()

@@ -50,3 +50,19 @@ def test_new_consumer_is_refused_with_a_recipe_for_every_row(front, consumer):
     table_path = re.search(r"GET (\S+);", error["message"])[1]
     assert len(front.json("GET", table_path)["records"]) == 4
     create("rest", created, start=json.loads(re.search(r"\{.*\}", error["message"])[0]))
+
+
+def test_consumers_behind_a_base_get_its_remaining_rows(front):
+    topic = front.store.create_topic("t", cleanup_policy="compact", history="1 day")
+    channel = "/api/topics/t/channels/c"
+    front.json("PUT", channel, json={})
+    front.json("POST", "/api/subscribers", status=201, json={"topic": "t", "name": "s"})
+    topic.push_many([b"1", b"2", b"3", None], keys=list("abcb"))
+    pass_history(front.store)
+    records = front.json("POST", "/api/subscribers/s/pop?max=10")["records"]
+    assert [(record["offset"], record["value"]) for record in records] == [(0, "1"), (2, "3"), (3, None)]
+    assert front.json("GET", channel)["counts"]["depth"] == 3
+    deliveries = front.json("POST", f"{channel}/receive?max=10")["deliveries"]
+    assert [delivery["record"] for delivery in deliveries] == records
+    ids = [delivery["id"] for delivery in deliveries]
+    assert front.json("POST", f"{channel}/ack", json={"deliveries": ids}) == {"settled": 3}

@@ -26,10 +26,10 @@ from jjq.engine.channels.leaser import Receive
 from jjq.engine.channels.open_channels import open_channels
 from jjq.engine.channels.owner import ChannelOwner, in_background, owner_for
 from jjq.engine.channels.reader import FATAL_ERRORS, READ_ERRORS
-from jjq.engine.consume.cursors import lags_of
+from jjq.engine.consume.cursors import add_base_rows, lags_of
 from jjq.engine.topic_log import all_topics
 from jjq.errors import StoreClosed
-from jjq.model import ChannelCounts, ChannelRow, ConsumerInfo, LogPosition
+from jjq.model import ChannelCounts, ChannelRow, ConsumerInfo, LogPosition, PartitionLag
 from jjq.storage.context import Context
 from jjq.storage.coordinator import Membership
 from jjq.storage.space import WritePurpose, writing_for
@@ -397,12 +397,16 @@ class EngineChannel(Channel):
         return None if None in ages else max(filter(None, ages), default=0.0)
 
     def _lag_from(self, positions: dict[int, int]) -> list[dict[str, int]]:
-        lag = []
+        log_lags = []
         for bounds in self._topic.offsets():
-            position = max(bounds.start, positions.get(bounds.partition, 0))
-            records = max(0, bounds.end - position)
-            lag.append({"partition": bounds.partition, "position": position, "end": bounds.end, "records": records})
-        return lag
+            position = positions.get(bounds.partition, 0)
+            records = max(0, bounds.end - max(bounds.start, position))
+            log_lags.append(PartitionLag(bounds.partition, position, bounds.start, bounds.end, records, 0, None, 0))
+        entries = []
+        for log_lag, lag in zip(log_lags, add_base_rows(self._topic, log_lags), strict=True):
+            position = lag.position if lag.records > log_lag.records else max(lag.start, lag.position)
+            entries.append({"partition": lag.partition, "position": position, "end": lag.end, "records": lag.records})
+        return entries
 
     def consumers(self) -> list[ConsumerInfo]:
         self._check_open()

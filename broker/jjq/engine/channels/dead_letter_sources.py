@@ -5,7 +5,9 @@ from typing import NamedTuple
 
 from jjq.access.offset_translation import translate
 from jjq.api.topic import Topic
+from jjq.engine.bases import may_have_bases
 from jjq.engine.channels.dead_letter_topics import source_headers_of
+from jjq.engine.channels.lookahead import rows_at
 from jjq.model import ChannelRow, Record
 
 
@@ -39,13 +41,14 @@ def source_positions(topic: Topic, channel: ChannelRow, dead_letters: Iterable[R
 
 
 def find_surviving(topic: Topic, candidates: Sequence[SourcePosition]) -> list[SourcePosition]:
-    """Returns the positions whose records the topic still has, with their current offsets.
+    """Returns the positions whose records the topic's log or base still has, with their current offsets.
 
     A correction raises the offsets of the records that precede a removed one. Such a moved record is found by its
     timestamp, key and value.
     """
     bounds = {offsets.partition: offsets for offsets in topic.offsets()}
     surviving_positions = list[SourcePosition]()
+    positions_before_start = list[SourcePosition]()
     moved_positions = dict[tuple[int, int], list[SourcePosition]]()
     for position in (position for position in candidates if position.partition in bounds):
         _, topic_id, partition, offset, timestamp = position
@@ -56,6 +59,9 @@ def find_surviving(topic: Topic, candidates: Sequence[SourcePosition]) -> list[S
             moved_positions.setdefault((partition, timestamp), []).append(position)
         elif offset >= bounds[partition].start:
             surviving_positions.append(position)
+        else:
+            positions_before_start.append(position)
+    surviving_positions[:0] = _find_in_bases(topic, positions_before_start)
     for (partition, timestamp), sought_positions in moved_positions.items():
         lowest_offset = min(position.offset for position in sought_positions)
         start = min(max(bounds[partition].start, lowest_offset), bounds[partition].end)
@@ -67,6 +73,20 @@ def find_surviving(topic: Topic, candidates: Sequence[SourcePosition]) -> list[S
                 if not sought_positions:
                     break
     return surviving_positions
+
+
+def _find_in_bases(topic: Topic, candidates: Sequence[SourcePosition]) -> list[SourcePosition]:
+    if not candidates or not may_have_bases(topic):
+        return []
+    offsets_by_partition = dict[int, set[int]]()
+    for position in candidates:
+        offsets_by_partition.setdefault(position.partition, set()).add(position.offset)
+    runs = [(partition, sorted(offsets)) for partition, offsets in offsets_by_partition.items()]
+    addresses = set[tuple[int, int]]()
+    for (partition, _), batches in zip(runs, rows_at(topic, runs), strict=True):
+        for rows in batches:
+            addresses.update((partition, offset) for offset in rows["_offset"].to_pylist())
+    return [position for position in candidates if (position.partition, position.offset) in addresses]
 
 
 def _is_copy(position: SourcePosition, record: Record) -> bool:

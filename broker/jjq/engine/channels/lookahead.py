@@ -1,5 +1,6 @@
 """Read-ahead and reads by offset, for channel consumers."""
 
+import bisect
 from collections.abc import Iterable, Iterator, Sequence
 from hashlib import blake2b
 
@@ -7,7 +8,7 @@ import pyarrow as pa
 
 from jjq.api.topic import Topic
 from jjq.catalog.leases import Lease, Offer
-from jjq.columns.buffers import integer_array
+from jjq.columns.buffers import integer_array, numbers_of
 from jjq.columns.deferral import deferred_rows
 from jjq.columns.records import bytes_of, max_bytes_of, to_records
 from jjq.engine.read import MAX_ROWS, PartitionRead, PartitionRequest, read
@@ -28,6 +29,7 @@ class Lookahead:
         self._topic = topic
         self.partition = partition
         self.start = self.end = 0  # the buffered offsets
+        self._offsets: Sequence[int] | None = None  # of the rows, if they have gaps, as those of a base do
         self._lineage = 0
         self._cache = context_of(topic).hot.decoded
         self._row_bytes = BATCH_BYTES // _FIRST_ROWS  # the average in the last read
@@ -38,11 +40,15 @@ class Lookahead:
 
     def rows_from(self, position: LogPosition) -> int:
         """The number of buffered rows from a position on."""
-        return (
-            self.end - position.offset
-            if self.start <= position.offset < self.end and self._lineage == position.lineage
-            else 0
-        )
+        if not (self.start <= position.offset < self.end and self._lineage == position.lineage):
+            return 0
+        if self._offsets is None:
+            return self.end - position.offset
+        return len(self._offsets) - self._row_at(position.offset)
+
+    def _row_at(self, offset: int) -> int:
+        """The index of the first buffered row at or after an offset."""
+        return offset - self.start if self._offsets is None else bisect.bisect_left(self._offsets, offset)
 
     def forget(self) -> None:
         if self._batch is not None:
@@ -50,6 +56,7 @@ class Lookahead:
         self._batch = None
         self.start = 0
         self.end = 0
+        self._offsets = None
         self._due_times = {}
         self._sizes = {}
 
@@ -57,7 +64,8 @@ class Lookahead:
         """The next read from a position. It exceeds `read_ahead_bytes` only for the `rows` that are needed now."""
         max_bytes = min(BATCH_BYTES, max(read_ahead_bytes, rows * self._row_bytes))
         max_rows = max(16, min(MAX_ROWS, max_bytes // self._row_bytes))
-        return PartitionRequest(self._topic, self.partition, *position, max_rows, min(BATCH_BYTES, 2 * max_bytes))
+        limits = max_rows, min(BATCH_BYTES, 2 * max_bytes)
+        return PartitionRequest(self._topic, self.partition, *position, *limits, with_base=True, reports_gaps=True)
 
     def fill(self, position: LogPosition, batch: pa.RecordBatch) -> None:
         """Buffers the rows that were read from a position."""
@@ -66,9 +74,11 @@ class Lookahead:
         self._max_bytes = max_bytes_of(batch)
         self._batch = batch
         self.start = offset
-        self.end = offset + batch.num_rows
+        offsets = numbers_of(batch.column("_offset"))
+        self.end = offsets[-1] + 1
+        self._offsets = None if self.end - offset == batch.num_rows else offsets
         self._lineage = lineage
-        self._due_times = {offset + row: due_at for row, due_at in deferred_rows(batch.column("_headers")).items()}
+        self._due_times = {offsets[row]: due_at for row, due_at in deferred_rows(batch.column("_headers")).items()}
         size = batch.nbytes
         self._row_bytes = max(1, size // batch.num_rows)
         self._cache.charge(self, size)
@@ -83,27 +93,28 @@ class Lookahead:
             self._key_hash_at,
             self._size_at,
             self._max_bytes,
+            self._offsets,
         )
 
     def _size_at(self, offset: int) -> int:
         assert self._batch is not None
         if offset not in self._sizes:
-            rows = self._batch.slice(offset - self.start, _MEASURE_ROWS)
+            rows = self._batch.slice(self._row_at(offset), _MEASURE_ROWS)
             records = to_records(self._topic.name, rows, self._topic.schema is None)
             self._sizes = {record.offset: bytes_of(record) for record in records}
         return self._sizes[offset]
 
     def _key_hash_at(self, offset: int) -> int | None:
         assert self._batch is not None
-        return key_hash(self._batch.column("_key")[offset - self.start].as_py())
+        return key_hash(self._batch.column("_key")[self._row_at(offset)].as_py())
 
     def records(self, lease: Lease) -> list[Record]:
         """The records of a lease within the buffer."""
         assert self._batch is not None
         if lease.done_bits:
-            rows = self._batch.take(integer_array([offset - self.start for offset in lease.offsets()], pa.int64()))
+            rows = self._batch.take(integer_array(list(map(self._row_at, lease.offsets())), pa.int64()))
         else:
-            rows = self._batch.slice(lease.start - self.start, lease.end - lease.start)
+            rows = self._batch.slice(self._row_at(lease.start), lease.end - lease.start)
         return list(to_records(self._topic.name, rows, self._topic.schema is None))
 
 
@@ -115,7 +126,7 @@ def key_hash(key: bytes | None) -> int | None:
 def rows_at(topic: Topic, runs: Iterable[tuple[int, Sequence[int]]]) -> list[Iterator[pa.RecordBatch]]:
     """Returns an iterator of rows with METADATA for each run, which is a partition and ascending offsets in it.
 
-    Missing rows are omitted.
+    They come from the log or its base. Missing rows are omitted.
     """
     grouped_runs = [(partition, list(_group_nearby_offsets(offsets))) for partition, offsets in runs]
     requests = [

@@ -30,7 +30,10 @@ _log = logging.getLogger("jjq.channel")
 
 
 class ChannelReader:
-    """For one thread at a time. Records lost to retention or a power cut are skipped, counted and logged."""
+    """For one thread at a time. Records lost to retention or a power cut are skipped, counted and logged.
+
+    A channel that is behind a base gets the base's remaining rows; see `engine/bases.py`.
+    """
 
     def __init__(self, topic: Topic, channel: ChannelRow, state: ChannelState, requests: ChannelRequests) -> None:
         self._topic = topic
@@ -75,7 +78,7 @@ class ChannelReader:
 
     def count_unfetched(self, offers: Sequence[Offer]) -> int:
         """The number of offered records that the channel has not yet fetched."""
-        return sum([offer.end - self._positions[offer.partition].offset for offer in offers])
+        return sum([len(offer.offsets_from(self._positions[offer.partition].offset)) for offer in offers])
 
     @property
     def is_live(self) -> bool:

@@ -1,5 +1,6 @@
 """Computes the start positions and lag of cursors."""
 
+import contextlib
 import json
 from collections.abc import Mapping
 from dataclasses import replace
@@ -11,8 +12,15 @@ import pyarrow as pa
 from jjq.api.topic import Topic
 from jjq.base.checks import counted
 from jjq.catalog.rows import MAX_OFFSET
-from jjq.engine.bases import base_snapshots_of, seek_in_bases
-from jjq.engine.topic_log import log_reader
+from jjq.engine.bases import (
+    BaseReplaced,
+    base_snapshots_of,
+    count_unread_rows,
+    find_missing_offset,
+    has_current_rows,
+    seek_in_bases,
+)
+from jjq.engine.topic_log import context_of, log_reader
 from jjq.errors import DamagedSegment, DataLoss, Hint
 from jjq.model import LogPosition, PartitionLag, PartitionOffsets, Slice
 from jjq.scans.planning import omitted_base_rows
@@ -24,11 +32,12 @@ from jjq.storage.reader import LogReader
 
 
 def resolve_positions(
-    topic: Topic, start: Any, on_data_loss: str, *, with_base: bool = False
+    topic: Topic, start: Any, on_data_loss: str, *, with_base: bool = False, may_resume_in_base: bool = False
 ) -> dict[int, LogPosition]:
     """Returns the offset and lineage that `start` stands for in each partition.
 
-    With `with_base`, the rows of a base snapshot count as the beginning of the log, as in `PartitionRequest`. Raises
+    With `with_base`, the rows of a base snapshot count as the beginning of the log, as in `PartitionRequest`. With
+    `may_resume_in_base`, they count only for a given offset, and only after the base's missing offset. Raises
     OffsetOutOfRange, or DataLoss if the start has expired.
     """
     bounds = {offsets.partition: offsets for offsets in topic.offsets()}
@@ -49,6 +58,8 @@ def resolve_positions(
     positions: dict[int, LogPosition] = {}
     for partition, offset in offsets.items():
         earliest = bounds[partition].start
+        if may_resume_in_base and offset < earliest:
+            earliest = min(earliest, _first_complete_offset(topic, partition))
         if offset < earliest and on_data_loss != "skip":
             loss = log_reader(topic).loss_error(partition, offset, earliest, bounds[partition].end)
             first_position = "'earliest'"
@@ -59,15 +70,24 @@ def resolve_positions(
     return positions
 
 
+def _first_complete_offset(topic: Topic, partition: int) -> int:
+    """Returns the offset from which a partition's base has all that a consumer needs, or MAX_OFFSET without a base."""
+    while base_snapshot := base_snapshots_of(topic, [partition]).get(partition):
+        with contextlib.suppress(BaseReplaced):
+            missing_offset = find_missing_offset(topic, base_snapshot, base_snapshot.start)
+            return base_snapshot.start if missing_offset is None else missing_offset + 1
+    return MAX_OFFSET
+
+
 def refuse_start_in_base(topic: Topic, start: Any, positions: Mapping[int, LogPosition], command: str) -> None:
-    """Raises DataLoss if `start` asks for rows of a base snapshot, which subscribers and channels do not deliver.
+    """Raises DataLoss if `start` asks for all rows of a base snapshot, or for those since a time.
 
     `positions` is the resolved start. `command` is the same call on the command line, up to its position.
     """
     if not any(position.offset for position in positions.values()):  # a log that starts at 0 has no base
         return
     rows = omitted_base_rows(topic, start, positions)
-    if not rows:
+    if not rows or not any(has_current_rows(topic, partition) for partition in positions):
         return
     name = topic.name
     start_offsets = topic.resolve("earliest")
@@ -106,10 +126,38 @@ def lags_of(topic: Topic, positions: Mapping[int, LogPosition]) -> list[Partitio
         topic.catch_up()
     backlogs = [_plan_backlog(reader, partition, position) for partition, position in sorted_positions]
     fetch_streams((reader, _plan_oldest_record(backlog.slices)) for backlog in backlogs)
-    return [
+    lags = [
         _measure_lag(topic, reader, position.offset, backlog)
         for (_, position), backlog in zip(sorted_positions, backlogs, strict=True)
     ]
+    return add_base_rows(topic, lags)
+
+
+def add_base_rows(topic: Topic, lags: list[PartitionLag]) -> list[PartitionLag]:
+    """Corrects the lags that begin in a base, whose unread rows are not lost. Their size and age are estimates."""
+    if all(lag.position >= lag.start for lag in lags):
+        return lags
+    base_snapshots = base_snapshots_of(topic)
+    lags_in_bases = [
+        (lag, base_snapshot)
+        for lag in lags
+        if (base_snapshot := base_snapshots.get(lag.partition)) and base_snapshot.start <= lag.position < lag.start
+    ]
+    positions = [(topic.name, base_snapshot, lag.position) for lag, base_snapshot in lags_in_bases]
+    lags_by_partition = {lag.partition: lag for lag in lags}
+    for (lag, base_snapshot), rows in zip(lags_in_bases, count_unread_rows(context_of(topic), positions), strict=True):
+        lost = max(0, lag.lost - (lag.start - lag.position))
+        with contextlib.suppress(BaseReplaced, DamagedSegment):  # the consumer's read reports any damage
+            lost += find_missing_offset(topic, base_snapshot, lag.position) is not None
+        age_s = max(0, topic._log.now_us() - base_snapshot.max_ts) / 1_000_000
+        lags_by_partition[lag.partition] = replace(
+            lag,
+            records=lag.records + rows,
+            bytes=lag.bytes + base_snapshot.length * rows // max(1, base_snapshot.rows),
+            seconds=age_s if rows else lag.seconds,
+            lost=lost,
+        )
+    return list(lags_by_partition.values())
 
 
 class _Backlog(NamedTuple):

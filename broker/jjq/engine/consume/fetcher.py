@@ -82,7 +82,8 @@ class Fetcher:
 
     `pins` caches and prefetches segments. Partitions that are added later are read from their start or, if it is
     given, from `new_positions`. Without `new_partitions`, they are ignored. With `shared`, the caller must not modify
-    what it takes, because other fetchers get the same objects.
+    what it takes, because other fetchers get the same objects. With `with_base`, a position in a base gets its remaining
+    rows. Replaced records at the end of that base raise a DataLoss with the detail `replaced`, and none `lost`.
 
     DataLoss, TopicDeleted and StoreClosed are raised immediately. After DataLoss, the caller may use `move` or
     `postpone_error`. DamagedSegment and StoreError are always postponed, so that one partition cannot block the others.
@@ -98,6 +99,7 @@ class Fetcher:
         pins: SegmentPins | None = None,
         new_positions: Callable[[], Mapping[int, LogPosition]] | None = None,
         shared: bool = False,
+        with_base: bool = False,
     ) -> None:
         self._columns = columns
         self._shares_records = shared
@@ -105,7 +107,7 @@ class Fetcher:
         self._live_partitions: set[int] = set()  # those for which the tail cache has answered in the running call
         self._newest_batch: LiveRecords | None = None
         self._topic = topic
-        self._reader = WindowReader(topic, columns, pins)
+        self._reader = WindowReader(topic, columns, pins, with_base)
         self._new_partitions = new_partitions
         self._new_positions = new_positions
         self.recheck_s = self._reader.read_ahead.recheck_s

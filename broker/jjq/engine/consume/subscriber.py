@@ -83,11 +83,12 @@ class EngineSubscriber(Subscriber):
             fetcher = self._ensure_pop_fetcher()
             while (partition := self._next_partition(fetcher, wait)) is not None:
                 offset, lineage = fetcher.position(partition)
-                if self._context.catalog.move_cursor(self.id, partition, offset, offset + 1, lineage):
+                next_offset = fetcher.head(partition).offset + 1  # a base has gaps
+                if self._context.catalog.move_cursor(self.id, partition, offset, next_offset, lineage):
                     self._peeked_partition = None
                     # This handle must not also poll the record.
                     if self._poll_fetcher is not None:
-                        self._poll_fetcher.skip_to(partition, LogPosition(offset + 1, lineage))
+                        self._poll_fetcher.skip_to(partition, LogPosition(next_offset, lineage))
                     return fetcher.take(partition)
                 # Another consumer moved the cursor, or the lineage changed.
                 if not self._align_with_cursor(fetcher):
@@ -250,7 +251,9 @@ class EngineSubscriber(Subscriber):
     def _create_fetcher(self, positions: Mapping[int, LogPosition]) -> Fetcher:
         new_positions = functools.partial(self._context.catalog.cursors, self.id)  # must not keep this handle alive
         pins = self._context.hot.pins(self.name)
-        return Fetcher(self._topic, positions, pins=pins, new_positions=new_positions, shared=self.shares_records)
+        return Fetcher(
+            self._topic, positions, pins=pins, new_positions=new_positions, shared=self.shares_records, with_base=True
+        )
 
     def _commit(self) -> bool:
         if self._poll_fetcher is not None:
@@ -404,7 +407,7 @@ class EngineSubscriber(Subscriber):
 
     def plan_seek(self, start: Any) -> dict[int, LogPosition]:
         """Returns the positions to which `seek` would move the cursor. It changes nothing."""
-        positions = resolve_positions(self._topic, start, self.on_data_loss)
+        positions = resolve_positions(self._topic, start, self.on_data_loss, may_resume_in_base=True)
         if isinstance(start, Mapping):
             positions = {partition: position for partition, position in positions.items() if partition in start}
         refuse_start_in_base(self._topic, start, positions, f"jjq subscriber seek {self.name}")
@@ -431,7 +434,8 @@ class EngineSubscriber(Subscriber):
         if is_cursor_ahead or (durable and cursor != position):
             fetcher.move(partition, cursor)
             return
-        if self.on_data_loss != "skip":
+        was_replaced = loss.details.get("replaced", False)
+        if self.on_data_loss != "skip" and not was_replaced:
             if not fetcher.postpone_error(partition, loss):
                 hint = Hint(
                     f"continue with store.subscriber({self.name!r}).seek({{{partition}: {loss.earliest}}})",
@@ -450,8 +454,9 @@ class EngineSubscriber(Subscriber):
             self._align_with_cursor(fetcher)  # another consumer moved it first
             return
         fetcher.move(partition, target)
-        self.skipped += loss.lost
-        _log.warning("subscriber %r continues at offset %d: %s", self.name, loss.earliest, loss)
+        if not was_replaced:
+            self.skipped += loss.lost
+            _log.warning("subscriber %r continues at offset %d: %s", self.name, loss.earliest, loss)
 
     def sleep(self) -> None:
         with self._mutex:

@@ -25,7 +25,7 @@ _VALUE_BYTES = 8  # the size that `bytes_of` assigns to values other than text a
 
 @dataclass(slots=True, weakref_slot=True)
 class ReadWindow:
-    """One partition's read-ahead. `records` starts at `offset`, and the rest of `batch` follows it."""
+    """One partition's read-ahead. `records` starts at `offset`, or later in a base, and the rest of `batch` follows it."""
 
     partition: int
     offset: int
@@ -75,9 +75,10 @@ class ReadWindow:
 
 
 class WindowReader:
-    """Fills the windows of one fetcher. `pins` caches and prefetches segments."""
+    """Fills the windows of one fetcher. `pins` caches and prefetches segments. See `Fetcher` for `with_base`."""
 
-    def __init__(self, topic: Topic, columns: Sequence[str] | None, pins: SegmentPins | None) -> None:
+    def __init__(self, topic: Topic, columns: Sequence[str] | None, pins: SegmentPins | None, with_base: bool) -> None:
+        self._with_base = with_base
         self._topic = topic
         self._columns = columns
         self._pins = pins
@@ -128,7 +129,10 @@ class WindowReader:
         self._pin_active(window)
 
     def _read_request(self, window: ReadWindow, max_bytes: int) -> PartitionRequest:
-        return PartitionRequest(self._topic, window.partition, window.offset, window.lineage, window.rows, max_bytes)
+        position = window.partition, window.offset, window.lineage
+        return PartitionRequest(
+            self._topic, *position, window.rows, max_bytes, with_base=self._with_base, reports_gaps=self._with_base
+        )
 
     def _decode(self, window: ReadWindow, rows: int) -> bool:
         """Decodes about `rows` buffered rows into an empty `window.records`. Returns whether it now has a record."""
@@ -221,7 +225,8 @@ class WindowReader:
         if outcome is None:
             return False
         self._buffer(window, outcome, partition_read.max_bytes)
-        if self._pins is not None:
+        window.end = partition_read.next_offset
+        if self._pins is not None and partition_read.base_snapshot is None:
             reader = partition_read.reader.unpinned
             slices = partition_read.slices
             self._pins.pin(reader, window.partition, [s.segment for s in slices if s.segment and s.start < window.end])

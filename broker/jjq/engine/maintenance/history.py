@@ -97,7 +97,11 @@ class HistoryMaintenance:
         ):
             base_snapshot = base_snapshots.get(drop_range.partition)
             end = max((segment.end for segment in segments if segment.end <= drop_range.end), default=offsets.start)
-            if end > offsets.start and (base_snapshot is None or self._is_worth_moving(base_snapshot, end, config)):
+            only_erases_deletes = topic.id in self._vacuum_waits and drop_range.end == offsets.start
+            is_due = end > offsets.start and (
+                base_snapshot is None or self._is_worth_moving(base_snapshot, end, config)
+            )
+            if is_due or (only_erases_deletes and base_snapshot is not None):
                 start = offsets.start if base_snapshot is None else base_snapshot.start
                 start_offsets[drop_range.partition] = offsets.start
                 parts.append(TablePart(drop_range.partition, start, end, offsets.lineage, ((start, end),)))
@@ -201,11 +205,21 @@ class HistoryMaintenance:
         has_deletes: bool = False,
     ) -> None:
         """Builds a base snapshot for each part and passes them to `commit`, after dropping conflicting caches."""
-        deletes_from = self._tombstones.first_retained_offsets(topic)
+        base_ends = {part.partition: part.end for part in parts}
+        if topic.id in self._vacuum_waits and not topic.settings.delete_retention_us:
+            deletes_from: Mapping[int, int] | None = base_ends
+        else:
+            deletes_from = self._tombstones.first_retained_offsets(topic, base_ends)
+
+        def commit_and_record(base_snapshots: list[TableSnapshot]) -> None:
+            commit(base_snapshots)
+            if deletes_from is not None:
+                self._tombstones.record_retained(base_snapshots, deletes_from)
+
         if has_deletes or deletes_from or moved_keys.may_have_moved_keys(open_topic(self._context, topic)):
             # A cache snapshot that ends after the new base would keep keys that the base erases. If the base must
             # retain deletes, earlier caches are dropped too, because they may lack those deletes.
-            end_offsets = {part.partition: 0 if deletes_from else part.end for part in parts}
+            end_offsets = {p: 0 if deletes_from and deletes_from[p] < end else end for p, end in base_ends.items()}
             snapshots = self._catalog.snapshots.list_usable(topic.id, list(end_offsets))
             if caches := [
                 snapshot
@@ -214,7 +228,7 @@ class HistoryMaintenance:
             ]:
                 self._catalog.snapshots.drop(caches, self._snapshots.dropped_due_at())
         with contextlib.suppress(DataLoss):  # the topic has just been emptied
-            self._snapshots.build_bases(topic, parts, commit, deletes_from)
+            self._snapshots.build_bases(topic, parts, commit_and_record, deletes_from)
         self._housekeeping.save_topic(topic)
 
     def _is_worth_moving(self, snapshot: TableSnapshot, end: int, config: TopicConfig) -> bool:

@@ -11,10 +11,11 @@ from jjq.columns.schema import RAW_SCHEMA
 from jjq.engine.maintenance import moved_keys, tombstones
 from jjq.engine.maintenance.snapshot_rules import BitmapCandidate, UnsuitableBitmap
 from jjq.engine.snapshots import reading
+from jjq.engine.snapshots.files import FullSnapshotFile
 from jjq.engine.snapshots.locator import SnapshotLocator, SnapshotPlan
 from jjq.format.codec import NO_TS
 from jjq.model import BitmapSnapshot, Slice, TableSnapshot
-from jjq.scans import history, latest
+from jjq.scans import history, latest, merging
 from jjq.storage import snapshot_writer
 
 type BatchFilter = Callable[[Iterator[pa.RecordBatch]], Iterator[pa.RecordBatch]]
@@ -38,17 +39,26 @@ def write_full_snapshots(
         snapshot_writer.STORED_METADATA,
         for_snapshot=not (keeps_deletes or deletes_from),
     )
-    if is_base and not topic.config.sequence_by:
-        drop_deletes = (
-            moved_keys.base_filter(locator, planned_parts) if keeps_deletes else partial(latest.without_deletes, topic)
-        )
-        cutoffs = deletes_from or {plan.part.partition: plan.part.end for plan, _ in planned_parts}
-        winners = (
-            (part, tombstones.drop_before(cutoffs.get(part.partition, 0), rows, drop_deletes)) for part, rows in winners
-        )
-    for (plan, tail), (_, batches) in zip(planned_parts, winners, strict=True):
+    erase_deletes: Callable[[pa.RecordBatch], pa.RecordBatch] = partial(merging.erase_deletes, topic)
+    if is_base and keeps_deletes:
+        erase_deletes = moved_keys.base_filter(locator, planned_parts)
+    write = partial(snapshot_writer.write, locator.context.storage, topic.config)
+    for (plan, tail), (part, batches) in zip(planned_parts, winners, strict=True):
         row = _describe_snapshot(locator, plan, tail, is_base)
-        yield snapshot_writer.write(locator.context.storage, topic.config, row, unless_stopped(batches))
+        if not is_base:
+            yield write(row, unless_stopped(batches))
+            continue
+        cutoff = part.end if deletes_from is None else deletes_from[part.partition]
+        complete_from = part.end if deletes_from is None else _first_offset_with_deletes(locator, plan)
+        eraser = tombstones.DeleteEraser(topic, erase_deletes, complete_from)
+        yield write(row, unless_stopped(eraser.erase_before(cutoff, batches)), eraser.deletes_from)
+
+
+def _first_offset_with_deletes(locator: SnapshotLocator, plan: SnapshotPlan) -> int:
+    """Returns the offset from which a plan's snapshot and tail have every delete."""
+    if plan.snapshot is None or not plan.snapshot.is_base:
+        return plan.tail_start
+    return FullSnapshotFile(locator.context, locator.topic.name, plan.snapshot).deletes_from
 
 
 def write_bitmaps(

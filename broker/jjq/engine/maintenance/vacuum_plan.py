@@ -11,6 +11,7 @@ from jjq.catalog import commit_times
 from jjq.config import DAY_US
 from jjq.engine import inventory, topics
 from jjq.engine.feed_commits import FeedCommits
+from jjq.engine.maintenance.tombstones import find_erasable_deletes
 from jjq.engine.swaps.correction_drafts import topics_being_corrected
 from jjq.engine.topic_log import open_topic
 from jjq.errors import Hint, InvalidArgument, TopicInUse
@@ -116,8 +117,9 @@ def _end_offsets_at(context: Context, topic: TopicRow, cutoff: int) -> dict[int,
     reader = context.reader(topic.id, topic.name)
     partitions = range(topic.partitions)
     offsets = reader.source.offsets(partitions)
+    end_offsets = find_erasable_deletes(context, topic, cutoff)
     if cutoff == NO_PERIOD:
-        return {bounds.partition: bounds.end for bounds in offsets if bounds.end > bounds.start}
+        return end_offsets | {bounds.partition: bounds.end for bounds in offsets if bounds.end > bounds.start}
     has_write_times = commit_times.has_commit_times(topic.settings)
     if has_write_times and cutoff < visible_from(topic):
         # A restore or a correction has copied older records, which have kept their timestamps.
@@ -125,7 +127,6 @@ def _end_offsets_at(context: Context, topic: TopicRow, cutoff: int) -> dict[int,
         estimates = [bounds.end if end is None else end for bounds, end in zip(offsets, seek_offsets, strict=True)]
     else:
         estimates, _ = FeedCommits(context, topic).end_offsets_before(cutoff + 1)
-    end_offsets = {}
     for bounds, segments in reader.source.cover([OffsetRange(bounds.partition, 0, bounds.end) for bounds in offsets]):
         end = estimates[bounds.partition]
         # A producer's timestamps can be wrong, so they decide only within the segment that was active at that time.

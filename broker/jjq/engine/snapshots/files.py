@@ -186,6 +186,11 @@ class FullSnapshotFile(SnapshotFile):
         """The offset of the first row. The snapshot must have one."""
         return self._index.offsets[0]
 
+    @property
+    def deletes_from(self) -> int:
+        """The offset from which the snapshot has every delete that no later record has replaced, with its key."""
+        return self.snapshot.end if self._index.deletes_from is None else self._index.deletes_from
+
     def batch_times(self) -> list[tuple[int, int, int]]:
         """The range of offsets and the highest timestamp of each batch."""
         bounds = [*self._index.offsets, self.snapshot.end]

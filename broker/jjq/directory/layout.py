@@ -38,6 +38,7 @@ PARTITION_FILES = ("lock", "waiting")
 CATALOG = "catalog.db"
 CATALOG_FILES = (CATALOG, f"{CATALOG}-wal", f"{CATALOG}-shm")
 RESERVE = f"{CATALOG}-reserve"
+SPACE_HOLD = f"{CATALOG}-hold"  # exists while maintenance needs all free space for a base
 BACKUP = "catalog.backup.db"
 JOURNAL = "-journal"  # beside a database in which a transaction is open or was interrupted
 # The next two files are in a directory that `jjq backup` writes.

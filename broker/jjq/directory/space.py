@@ -44,6 +44,7 @@ class DiskSpace:
         self.reclaim: Reclaim | None = None
         self.reserve = reserve_file
         self._root = root
+        self._hold_path = root / layout.SPACE_HOLD
         self._disks: dict[int | None, Disk] = {}  # by device, because directories may be links to other disks
         self.after_fork()
 
@@ -79,6 +80,17 @@ class DiskSpace:
         stop.set()
         if self.reclaim is not None:
             self.reclaim(lambda: False, stop)
+
+    def hold_writers(self) -> None:
+        with contextlib.suppress(OSError):  # the work may succeed without the hold
+            self._hold_path.touch()
+
+    def release_writers(self) -> None:
+        with contextlib.suppress(OSError):
+            self._hold_path.unlink()
+
+    def is_held(self) -> bool:
+        return os.access(self._hold_path, os.F_OK)
 
     def wait_for_room(self, has_room: Callable[[], bool]) -> bool:
         """Reclaim disk space in a background thread for a limited time, and return whether `has_room` became true.
@@ -135,7 +147,7 @@ class Disk:
         room = reserve.measure(directory)
         if room.free < reserve.AMPLE_BYTES or self._written_bytes > _BUSY_STORE_BYTES:
             self._space.reserve.fill_if_large(self._written_bytes)
-        if room.free - size >= reserve.AMPLE_BYTES:
+        if room.free - size >= reserve.AMPLE_BYTES and not self._space.is_held():
             self._unchecked_to = self._written_bytes + _UNCHECKED_BYTES
             self._unchecked_until = time.monotonic() + reserve.RECHECK_S
             return
@@ -143,7 +155,7 @@ class Disk:
         reserved_bytes = int(room.margin * PURPOSE.get(WritePurpose.GROWTH).value)
 
         def has_room() -> bool:
-            return size <= reserve.measure(directory).free - reserved_bytes
+            return size <= reserve.measure(directory).free - reserved_bytes and not self._space.is_held()
 
         if not has_room() and not self._space.wait_for_room(has_room):
             raise _disk_full_error(directory, reserved_bytes)

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pyarrow as pa
 
-from jjq.base.checks import counted
+from jjq.base.checks import MAX_INT, counted
 from jjq.columns import compute as pc
 from jjq.columns.schema import SYSTEM_COLUMNS
 from jjq.errors import DamagedSegment
@@ -53,7 +53,7 @@ def check_sealed(
     min_ts = 1 << 62
     max_ts = NO_TS
     declared_bounds = {name: reader.batch_bounds(name) for name in leaves_by_name(list(schema)[SYSTEM_COLUMNS:])}
-    for number, (base_offset, batch) in enumerate(reader.scan(segment.base, segment.end)):
+    for number, (base_offset, batch) in enumerate(reader.scan(segment.base, segment.end, table_end=MAX_INT)):
         if reason := find_damage(batch):
             raise reader.damage_error(reason, number)
         bounds = time_range(batch.column(0).cast(pa.int64()))

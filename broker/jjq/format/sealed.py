@@ -24,6 +24,7 @@ from jjq.format.footers import TAIL, build_footer
 from jjq.format.layout import FieldNumbers
 from jjq.format.mapping import map_file
 from jjq.format.stream import add_offset_range, first_row_since, segment_damage_error
+from jjq.format.thinning import Thinning
 from jjq.model import Segment, StagedFile
 from jjq.system import files
 
@@ -276,6 +277,10 @@ class SealedReader:
     def footer_metadata(self) -> dict[bytes, bytes]:
         return flatbuffers.footer_metadata(self._footer)
 
+    @cached_property
+    def thinning(self) -> Thinning | None:
+        return Thinning.from_footer(self._footer)
+
     def read_appended(self, position: int, length: int) -> pa.Buffer:
         """Bytes from `SealedWriter.append`, which the caller verifies."""
         self.check_length()
@@ -347,13 +352,21 @@ class SealedReader:
         return self.segment.base + field.first_row, self.segment.base + field.first_row + field.rows
 
     def scan(
-        self, start: int, end: int, columns: FieldNumbers | None = None, decode: Decode | None = None
+        self,
+        start: int,
+        end: int,
+        columns: FieldNumbers | None = None,
+        decode: Decode | None = None,
+        *,
+        table_end: int = 0,
     ) -> Iterator[tuple[int, pa.RecordBatch]]:
         """Yield batches that cover the offsets `[start, end)` and may exceed them, with their first offsets.
 
         Only `columns` are verified and decoded. If `decode` is given, it is called with each batch's number to supply
-        the rows, in place of `self.batch`.
+        the rows, in place of `self.batch`. See `Thinning.check_read` for `table_end`.
         """
+        if self.thinning is not None:
+            self.thinning.check_read(self.location, self.segment, columns, table_end)
         for number in self.batches_in(start, end):
             self._before_batch(number, end, columns)
             first_offset = self.offsets_of(number)[0]

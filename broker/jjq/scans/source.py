@@ -284,10 +284,15 @@ class LogAccess:
         self, slices: Sequence[Slice], user_schema: pa.Schema, metadata: Sequence[str]
     ) -> Iterator[pa.RecordBatch]:
         def read_strictly(slices: Sequence[Slice]) -> Iterator[pa.RecordBatch]:
-            return self.topic.reader.read(slices, user_schema, metadata, SEALED_BATCH_BYTES)
+            return self._read_strictly(slices, user_schema, metadata, SEALED_BATCH_BYTES)
 
         return (
             read_skipping_loss(self.topic, slices, read_strictly, self._can_recover)
             if self.skip
             else read_strictly(slices)
         )
+
+    def _read_strictly(
+        self, slices: Sequence[Slice], user_schema: pa.Schema, metadata: Sequence[str], target_bytes: int
+    ) -> Iterator[pa.RecordBatch]:
+        return self.topic.reader.read(slices, user_schema, metadata, target_bytes)

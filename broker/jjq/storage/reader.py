@@ -6,7 +6,7 @@ If compaction removes a file between planning and reading, its range is planned 
 import contextlib
 import copy
 import functools
-from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Protocol
 
@@ -414,10 +414,12 @@ class LogReader:
         target_bytes: int,
         max_rows: int = 1 << 20,
         cache: SegmentCache | None = None,
+        table_ends: Mapping[int, int] | None = None,
     ) -> Iterator[pa.RecordBatch]:
         """Read the slices in order, as verified batches of about `target_bytes`.
 
-        The `user` columns come first, then `metadata`. A column that is newer than a file reads as null.
+        The `user` columns come first, then `metadata`. A column that is newer than a file reads as null. For
+        `table_ends`, which is by partition, see `Thinning.check_read`.
         """
         output = output_schema(user, metadata)
 
@@ -429,8 +431,9 @@ class LogReader:
             files = read_ahead(plan, open_file, lambda file: fields_to_read(file.schema, user, metadata))
             streams = fetch_remote_streams(self.source, self.topic_id, self._pinned, plan)
             for (log_slice, file), stream in zip(files, streams, strict=True):
+                table_end = table_ends.get(log_slice.partition, 0) if table_ends else 0
                 scan = functools.partial(
-                    reader._open_and_scan, log_slice, user, metadata, read_cache, file, target_bytes
+                    reader._open_and_scan, log_slice, user, metadata, read_cache, file, target_bytes, table_end
                 )
                 for base_offset, batch, physical in reader._read_physical(log_slice, scan, stream):
                     yield project(batch, physical, base_offset, log_slice, user, metadata, output)
@@ -443,14 +446,10 @@ class LogReader:
 
     def _plan_missing_segments(self, slices: Sequence[Slice]) -> Sequence[Slice]:
         """Find the segments of slices that name none, in one round trip. Errors are left for the read to raise."""
-        unplanned_ranges = [
-            OffsetRange(log_slice.partition, log_slice.start, log_slice.end)
-            for log_slice in slices
-            if log_slice.segment is None
-        ]
-        if not self.is_remote or len(unplanned_ranges) < 2:
+        unplanned_slices = [log_slice for log_slice in slices if log_slice.segment is None]
+        if not self.is_remote or len(unplanned_slices) < 2:
             return slices
-        reader = self.pinned(unplanned_ranges)
+        reader = self.pinned(OffsetRange(item.partition, item.start, item.end) for item in unplanned_slices)
         plan = []
         for log_slice in slices:
             subslices = [log_slice]
@@ -569,6 +568,7 @@ class LogReader:
         cache: SegmentCache,
         file: Callable[[], SealedReader],
         target_bytes: int,
+        table_end: int,
         segment: Segment,
         start: int,
         end: int,
@@ -578,7 +578,10 @@ class LogReader:
                 file() if segment == log_slice.segment else self._sealed_reader(log_slice.partition, segment, cache)
             )
             columns = fields_to_read(sealed.schema, user_schema, metadata)
-            yield from cache.scan((self.topic_id, log_slice.partition), sealed, start, end, columns, target_bytes)
+            if sealed.thinning is None:
+                yield from cache.scan((self.topic_id, log_slice.partition), sealed, start, end, columns, target_bytes)
+            else:
+                yield from sealed.scan(start, end, columns, table_end=table_end)
         else:
             stream_cache = functools.partial(cache.file, self, log_slice.partition, segment)
             yield from self.source.scan_stream(log_slice, segment, start, end, stream_cache)

@@ -8,6 +8,7 @@ import pyarrow as pa
 from jjq.base.checks import MAX_INT
 from jjq.errors import DamagedSegment
 from jjq.format.sealed import SealedWriter
+from jjq.format.thinning import Thinning
 from jjq.model import Segment
 from jjq.storage.batch_size import BatchSize
 from jjq.storage.contracts import SegmentSink
@@ -22,7 +23,7 @@ class SegmentWriter:
     """Writes sealed files that replace other segments. They are invisible until a catalog transaction adds them.
 
     The rewrite starts at `first_segment`. `prefix_max_ts` is the maximum timestamp before it. With
-    `one_output`, the file has no size limit.
+    `one_output`, the file has no size limit. With `thinning`, that holds too, and the file is compressed and marked.
     """
 
     def __init__(
@@ -35,6 +36,7 @@ class SegmentWriter:
         level: int,
         *,
         one_output: bool = False,
+        thinning: Thinning | None = None,
     ) -> None:
         config = partition.topic.settings
         self._sink = sink
@@ -43,8 +45,9 @@ class SegmentWriter:
         self._partition = partition.partition
         self._schema = metadata.physical_schema(first_segment.schema_version)
         self._version = first_segment.schema_version
-        self._compression = config.compression
-        self._max_bytes = MAX_INT if one_output else config.roll_bytes
+        self._compression = config.compression if thinning is None else "zstd"
+        self._footer_metadata = None if thinning is None else thinning.to_metadata()
+        self._max_bytes = MAX_INT if one_output or thinning is not None else config.roll_bytes
         self._batch_size = BatchSize(partition.topic, config)
         self._next_offset = first_segment.base
         self._prefix_max_ts = prefix_max_ts
@@ -116,7 +119,7 @@ class SegmentWriter:
         writer = self._writer
         if writer is None:
             return
-        writer.finish()
+        writer.finish(self._footer_metadata)
         self._writer = None  # cleared only on success, so that `discard` can close it
         self._prefix_max_ts = max(self._prefix_max_ts, writer.max_ts)
         self.segments.append(

@@ -60,6 +60,12 @@ class Space(Protocol):
     def remove_obsolete(self) -> None:
         """Remove all obsolete files now. The caller may hold the maintenance lock, but no partition lock."""
 
+    def hold_writers(self) -> None:
+        """Make the writers of all processes wait, as on a full disk. The caller holds the maintenance lock."""
+
+    def release_writers(self) -> None:
+        """End any hold, including that of a process that has died. The caller holds the maintenance lock."""
+
     def is_short(self) -> bool:
         """Whether a disk has so little room that obsolete files should not wait."""
 

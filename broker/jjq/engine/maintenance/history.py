@@ -11,7 +11,7 @@ from jjq.catalog.rows import Statements
 from jjq.columns import compute as pc
 from jjq.config import TopicConfig
 from jjq.engine.bases import BaseReplaced
-from jjq.engine.maintenance import moved_keys, retention
+from jjq.engine.maintenance import moved_keys, retention, thinning
 from jjq.engine.maintenance.snapshot_rules import TAIL_SHARE
 from jjq.engine.maintenance.snapshots import SnapshotMaintenance
 from jjq.engine.maintenance.tombstones import Tombstones
@@ -23,7 +23,7 @@ from jjq.storage.bucket import cold
 from jjq.storage.context import Context
 from jjq.storage.contracts import OffsetRange
 from jjq.storage.reader import LOST
-from jjq.storage.space import is_out_of_space
+from jjq.storage.space import Space, is_out_of_space
 from jjq.storage.upkeep import ExpiredSegments, Housekeeping, MaintenanceRun
 
 _SMALL_BASE_BYTES = 64 << 10  # copies of such a base cost less to store than to upload
@@ -112,7 +112,7 @@ class HistoryMaintenance:
                 )
         space = self._context.storage.space
         if parts and space is not None and space.is_short():
-            self._move_singly(topic, parts, start_offsets)
+            self._move_singly(topic, parts, start_offsets, space)
         elif parts:
             self._build_bases(topic, parts, partial(self._commit_bases, topic, start_offsets))
 
@@ -122,46 +122,58 @@ class HistoryMaintenance:
         ranges = [ExpiredSegments(topic.id, partition, 0, end, end) for partition, end in sorted(end_offsets.items())]
         self.drop_expired(topic, ranges, {})
 
-    def _move_singly(self, topic: TopicRow, parts: Sequence[TablePart], start_offsets: Mapping[int, int]) -> None:
-        """Advances one base snapshot at a time, so that each can use the disk space that the earlier ones freed."""
+    def _move_singly(
+        self, topic: TopicRow, parts: Sequence[TablePart], start_offsets: Mapping[int, int], space: Space
+    ) -> None:
+        """Advances one base snapshot at a time, so that each can use the disk space that the earlier ones freed.
+
+        If a base does not fit, the topic's cache snapshots are dropped. Then the segments of its partition are thinned,
+        and those of the later ones if necessary. From then on writers wait, because they would take the space.
+        """
+        commit = partial(self._commit_bases, topic, dict(start_offsets))
+        parts = sorted(parts, key=lambda part: part.end - start_offsets[part.partition])
+        unthinned_parts = {part.partition: part for part in parts}
         refusal = None
-        for part in sorted(parts, key=lambda part: part.end - part.start):
-            try:
-                self._move_in_steps(topic, part, start_offsets[part.partition])
-            except StoreError as error:
-                if not is_out_of_space(error):
-                    raise
-                refusal = error
+
+        def thin_next() -> bool:
+            while unthinned_parts and self._free_space_unless_stopped():
+                part = unthinned_parts.pop(next(iter(unthinned_parts)))
+                with contextlib.suppress(DataLoss):  # the topic has just been emptied
+                    if candidates := thinning.find_candidates(self._context, topic, part):
+                        space.hold_writers()
+                        thinning.thin(self._context, topic, part, candidates, self._free_space_unless_stopped)
+                        return True
+            return False
+
+        try:
+            for part in parts:
+                while (error := self._try_to_build(topic, part, commit)) is not None:
+                    if not self._drop_caches(topic) and not thin_next():
+                        refusal = error
+                        break
+                unthinned_parts.pop(part.partition, None)
+        finally:
+            space.release_writers()
         if refusal is not None:
             raise refusal
 
-    def _move_in_steps(self, topic: TopicRow, part: TablePart, start_offset: int) -> None:
-        """Advances a partition's base snapshot from `start_offset` to the end of `part`, while disk space is short.
+    def _try_to_build(
+        self, topic: TopicRow, part: TablePart, commit: Callable[[list[TableSnapshot]], None]
+    ) -> StoreError | None:
+        """Builds one base. Returns the error if it does not fit."""
+        self._remove_obsolete()
+        try:
+            self._build_bases(topic, [part], commit)
+        except StoreError as error:
+            if not is_out_of_space(error):
+                raise
+            return StoreError(error.message, **error.details)  # a traceback would keep removed files mapped
+        return None
 
-        If the new base does not fit, the topic's cache snapshots are dropped. If it still does not fit, the base
-        advances in shorter steps.
-        """
-        end_offset = part.end
-        while start_offset < part.end:
-            self._remove_obsolete()
-            step = part._replace(end=end_offset, spans=((part.start, end_offset),))
-            try:
-                self._build_bases(topic, [step], partial(self._commit_bases, topic, {part.partition: start_offset}))
-            except StoreError as error:
-                if not is_out_of_space(error):
-                    raise
-                if self._drop_caches(topic):
-                    continue
-                _, segments = self._catalog.segments(topic.id, part.partition)
-                earlier_end_offsets = [segment.end for segment in segments if segment.end < end_offset]
-                if not earlier_end_offsets:
-                    raise
-                end_offset = earlier_end_offsets[len(earlier_end_offsets) // 2]
-            else:
-                start_offset = self._catalog.partition(topic.id, part.partition).start_offset
-                if start_offset != end_offset:
-                    return  # the topic has changed, or the store is closing
-                end_offset = part.end
+    def _free_space_unless_stopped(self) -> bool:
+        """Removes the obsolete files, and returns whether the run may continue."""
+        self._remove_obsolete()
+        return self._run.stop is None or not self._run.stop.is_set()
 
     def _drop_caches(self, topic: TopicRow) -> bool:
         """Drops the snapshots that only speed up reads. Returns whether there were any."""

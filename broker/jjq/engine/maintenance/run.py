@@ -123,6 +123,8 @@ class Maintenance:
         self._lock = contextlib.nullcontext(True) if coordinator.shares_maintenance else coordinator.maintenance_lock()
         try:
             self.report.busy = not self._lock.__enter__()
+            if not self.report.busy and (space := self._context.storage.space) is not None:
+                space.release_writers()
         except BaseException as error:  # a lock leaked by an interrupt would block maintenance in all processes
             self._lock.__exit__(type(error), error, error.__traceback__)
             raise

@@ -2,8 +2,10 @@
 
 import contextlib
 import logging
-from collections.abc import Collection, Sequence
-from typing import NamedTuple
+from collections.abc import Collection, Iterator, Sequence
+from typing import NamedTuple, cast
+
+import pyarrow as pa
 
 from jjq.api.topic import Topic
 from jjq.config import GRACE_US
@@ -15,6 +17,7 @@ from jjq.scans import history
 from jjq.scans.source import LogAccess
 from jjq.storage.context import Context
 from jjq.storage.lifecycle import keeping_format
+from jjq.storage.reader import LogReader
 
 _log = logging.getLogger("jjq.topic")
 
@@ -49,6 +52,7 @@ class SnapshotLocator(LogAccess):
         self._with_deletes = with_deletes
         self._seen_snapshots: list[TableSnapshot] = []
         self._partitions: list[int] = []
+        self._table_ends: dict[int, int] = {}  # see `Thinning.check_read`
         self._unusable_ids: set[str] = set()
 
     def choose(self, parts: Sequence[TablePart]) -> list[SnapshotPlan]:
@@ -60,7 +64,13 @@ class SnapshotLocator(LogAccess):
             is_useful = not self._with_deletes and snapshot.schema_version <= self.topic.schema_version
             if snapshot.uuid not in self._unusable_ids and (snapshot.is_base or is_useful):
                 candidates.setdefault(snapshot.partition, []).append(snapshot)
-        return [self._choose(part, candidates.get(part.partition, ())) for part in parts]
+        plans = [self._choose(part, candidates.get(part.partition, ())) for part in parts]
+        self._table_ends = {
+            plan.part.partition: plan.tail_start if isinstance(plan.snapshot, BitmapSnapshot) else plan.part.end
+            for plan in plans
+            if plan.part.before is None
+        }
+        return plans
 
     def _choose(self, part: TablePart, snapshots: Collection[TableSnapshot]) -> SnapshotPlan:
         """Plans a part with the last of the snapshots that fits its range, if any, and the log after it."""
@@ -107,6 +117,12 @@ class SnapshotLocator(LogAccess):
             if start >= self.topic.reader.offsets(partition).start:
                 return slices
         return super()._plan_with_loss(partition, start, end)
+
+    def _read_strictly(
+        self, slices: Sequence[Slice], user_schema: pa.Schema, metadata: Sequence[str], target_bytes: int
+    ) -> Iterator[pa.RecordBatch]:
+        reader = cast(LogReader, self.topic.reader)
+        return reader.read(slices, user_schema, metadata, target_bytes, table_ends=self._table_ends)
 
     def _can_recover(self) -> bool:
         """Whether a base has been added since `choose`."""

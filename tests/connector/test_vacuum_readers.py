@@ -201,6 +201,28 @@ def test_vacuum_waits_for_a_busy_stream_without_its_claim(store, start, monkeypa
 
 @pytest.mark.slow
 @pytest.mark.embedded
+def test_vacuum_waits_for_a_subscriber_that_moves(store, monkeypatch):
+    store.create_topic("t", schema={"id": int}, key="id", sync="none")
+    push(store, 1, 1, 1)
+    monkeypatch.setattr(vacuum_readers, "READER_WAIT_S", 30.0)
+    monkeypatch.setattr(vacuum_readers, "FIRST_MOVE_S", 1e-9)
+    with store.create_subscriber("t", "report") as subscriber:
+        offsets = iter([1, 2, 3])
+        check_readers = vacuum_readers.check_readers
+
+        def move_and_check(*arguments):
+            monkeypatch.setattr(vacuum_readers, "FIRST_MOVE_S", 1e-9)  # so only its moves prolong the wait
+            subscriber.seek({0: next(offsets)})
+            return check_readers(*arguments)
+
+        assert refusing_readers(store) == ["subscriber 'report'"]
+        monkeypatch.setattr(vacuum_readers, "FIRST_MOVE_S", 30.0)
+        monkeypatch.setattr(vacuum_readers, "check_readers", move_and_check)
+        assert refusing_readers(store) == []
+
+
+@pytest.mark.slow
+@pytest.mark.embedded
 @pytest.mark.parametrize("start", ["query"], indirect=True)
 def test_job_that_is_behind_is_not_awaited(store, start, monkeypatch):
     with backdated():

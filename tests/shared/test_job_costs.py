@@ -2,6 +2,8 @@
 
 import pytest
 
+import jjq
+from jjq.engine.maintenance import vacuum_readers
 from tests.support.costs import counting
 from tests.support.job_commits import commit_query, offsets_in, record_export
 
@@ -18,6 +20,26 @@ def test_jobs_are_listed_in_a_fixed_number_of_round_trips(shared):
     assert [job["lag"] for job in jobs] == [1] * 20
     assert cost.round_trips <= 5  # four, and sometimes one for the store's clock
     assert cost.store_wide_locks == 0
+
+
+def test_vacuum_checks_more_readers_in_the_same_round_trips(shared, monkeypatch):
+    monkeypatch.setattr(vacuum_readers, "READER_WAIT_S", 0.0)
+    store = shared.open()
+    topic = store.create_topic("t", schema={"id": int}, key="id", partitions=100)
+    topic.push_many([{"id": 1}, {"id": 1}])
+
+    def refuse_with_more_readers(numbers):
+        for number in numbers:
+            commit_query(store, f"job{number}", [offsets_in(topic, *[0] * 100)], [f"out{number}"])
+            store.create_subscriber("t", f"subscriber{number}").close()
+        with counting() as cost, pytest.raises(jjq.TopicInUse) as refusal:
+            store.vacuum("t", 0)
+        return cost.round_trips, len(refusal.value.details["users"])
+
+    few_trips, few_users = refuse_with_more_readers([0])
+    many_trips, many_users = refuse_with_more_readers(range(1, 6))
+    assert (few_users, many_users) == (2, 12)
+    assert many_trips <= few_trips + 1  # sometimes, one is for the store's clock
 
 
 @pytest.mark.exhaustive

@@ -79,7 +79,7 @@ class _PositionCheck:
             is_spark_stream = reader.job is not None or reader.stream is not None
             if is_spark_stream and source.topic_id == self._topic.id and self._has_lost_records(offsets):
                 continue
-            if self.is_before_base(source.topic_id, offsets) or self._is_feed_stranded(source):
+            if self.is_before_base(source.topic_id, offsets) or self._is_feed_stranded(reader, source):
                 return True
             cursors = None if reader.stream is None else offsets
             if any(self._has_unread_appends(start, cursors) for start in source.skipping_starts):
@@ -94,10 +94,12 @@ class _PositionCheck:
         end_offsets = self._base_end_offsets.get(topic_id, {})
         return any(offset < end_offsets.get(partition, 0) for partition, offset in offsets.items())
 
-    def _is_feed_stranded(self, source: JobSource) -> bool:
-        if not source.feed_starts or measure_feed(self._tables, source) is None:
+    def _is_feed_stranded(self, reader: Reader, source: JobSource) -> bool:
+        if all(self._routes_afterwards.can_cross(*start) for start in source.feed_starts):
             return False
-        return not all(self._routes_afterwards.can_cross(*start) for start in source.feed_starts)
+        if reader.job is not None:  # the list has measured its feeds already
+            return source.name not in reader.job.stopped_feeds
+        return measure_feed(self._tables, source) is not None
 
     def _has_unread_appends(self, start: StreamStart, cursors: Mapping[int, int] | None) -> bool:
         """Whether a stream with skipChangeCommits has yet to read appended records that the plan erases.

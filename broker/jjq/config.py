@@ -261,7 +261,7 @@ def _changed_meaning_error(history_us: int, is_compacted: bool) -> InvalidArgume
 
 
 def replaced_topics_us(config: TopicConfig) -> int | None:
-    """Return how long a table keeps all its replaced topics, or None if it keeps three for a day.
+    """Return the period that a table has chosen for its replaced topics, or None if it has the default.
 
     `config` is that of the table's current topic. Without a key or a `history`, Delta Lake's properties decide. They
     only ever lengthen the period, because Delta Lake itself removes no file until a vacuum.
@@ -274,6 +274,11 @@ def replaced_topics_us(config: TopicConfig) -> int | None:
     if has_change_feed:
         return max(files_us, _CHANGE_FEED_HISTORY_US)
     return max(files_us, DAY_US) if files_us else None
+
+
+def replaced_period_us(config: TopicConfig) -> int:
+    """Return how long a table keeps its replaced topics. The default is never stored, so it follows the retention."""
+    return replaced_topics_us(config) or min(DAY_US, config.retention_us or DAY_US)
 
 
 _DURATIONS = {

@@ -15,6 +15,7 @@ from jjq.recovery import repair
 ROOT = Path(__file__).parents[2]
 VALUES = {Meta.OVERWRITES: "[]", Meta.TOMBSTONES: "[]", Meta.PROVENANCE: "[]", Meta.COLD_GRACE: "86400000000"}
 VALUES |= dict.fromkeys((Meta.BACKUP, Meta.COLD_TOPICS, Meta.COLD_NAMES), "{}")
+VALUES[Meta.REPLACED_USAGE] = '["", 0, 0, false]'
 OWNED = [kind for kind in Meta if kind.owner is not Owner.STORE]
 
 

@@ -12,6 +12,7 @@ from jjq.engine.maintenance.run import Maintenance
 from jjq.recovery import restore
 from jjq.storage.bucket.object_store import ObjectStore
 from tests.support.cold import evict_everything, maintain
+from tests.support.kept_topics import keep_earlier_topics
 from tests.support.stores import flip
 
 
@@ -60,7 +61,7 @@ def first_version(store):
 @pytest.mark.slow
 @pytest.mark.parametrize(("overwrites", "kept", "deleted"), [(1, 2, 0), (2, 2, 0), (2, 0, 2)])
 def test_restore_is_complete_after_every_request(store, restored, tmp_path, monkeypatch, overwrites, kept, deleted):
-    monkeypatch.setattr("jjq.engine.swaps.hidden_topics._MAX_EARLIER_TOPICS", kept)
+    keep_earlier_topics(monkeypatch, kept)
     copies, lock = [], threading.RLock()
 
     def copying(request):

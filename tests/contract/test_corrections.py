@@ -12,6 +12,7 @@ from jjq.base.clock import from_us
 from jjq.plans import copies
 from jjq.scans import source
 from tests.readers.model import moment
+from tests.support.kept_topics import keep_earlier_topics
 from tests.support.tables import eager_snapshots, pass_history  # noqa: F401
 
 PEOPLE = pa.table({"id": [1, 2, 3], "name": ["Ann", "Bob", None]})
@@ -151,7 +152,8 @@ def test_a_restore_finds_the_topic_that_was_current_despite_reverts_and_renames(
 
 @pytest.mark.slow
 @pytest.mark.embedded
-def test_the_latest_replaced_topic_and_the_two_longest_lived_are_kept_for_a_day(store, monkeypatch):
+def test_the_latest_replaced_topic_and_the_two_longest_lived_are_spared_for_a_day(store, monkeypatch):
+    keep_earlier_topics(monkeypatch)
     context, ids, times = store.backend.context, [create(store).id], []
     start = clock = context.now_us()
     monkeypatch.setattr(context, "now_us", lambda: clock)

@@ -9,6 +9,7 @@ from jjq.plans import deletes
 from jjq.plans.overwrites import Overwrite
 from jjq.plans.provenance import Provenance
 from tests.support.continued_topics import after, before_swap, create, numbers, rows
+from tests.support.kept_topics import keep_earlier_topics
 
 __all__ = ["before_swap"]
 
@@ -47,7 +48,7 @@ def test_a_delete_conflicts_if_its_condition_now_selects_other_rows(store, befor
 @pytest.fixture
 def load_others(store, monkeypatch):
     """Replaces the topic until the present one is due for deletion."""
-    monkeypatch.setattr(hidden_topics, "_MAX_EARLIER_TOPICS", 0)
+    keep_earlier_topics(monkeypatch, 0)
     monkeypatch.setattr(hidden_topics, "GRACE_US", 0)
     return lambda: [store.overwrite_topic("t", rows(3), "n = 3") for _ in range(2)]
 

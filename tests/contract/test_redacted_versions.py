@@ -7,6 +7,7 @@ import pytest
 
 import jjq
 from jjq.api.redaction import run_steps
+from tests.support.kept_topics import keep_earlier_topics
 from tests.support.redaction import (
     email,
     emails,
@@ -59,7 +60,8 @@ def test_value_that_only_a_replaced_topic_has_is_counted_and_erased(store, first
 
 
 @pytest.mark.slow
-def test_retired_topics_are_redacted_for_the_reads_that_still_use_them(store, first_version):
+def test_retired_topics_are_redacted_for_the_reads_that_still_use_them(store, first_version, monkeypatch):
+    keep_earlier_topics(monkeypatch)
     old_topics = []
     for user in range(10, 15):
         old_topics.append(store.topic("visits").pinned())

@@ -72,8 +72,7 @@ def test_current_history_applies_to_topics_that_are_already_replaced(store):
     assert kept_ids(store) == ids
     store.alter_topic("t", history=None)
     maintain(store)
-    assert (len(kept_ids(store)), kept_ids(store)[-1], dormant_ids(store)) == (3, ids[-1], set())
-    assert store.stats()["retired"][0]["count"] == 3
+    assert kept_ids(store) == ids
     maintain(store, now=store.context.now_us() + DAY_US)
     assert kept_ids(store) == []
 

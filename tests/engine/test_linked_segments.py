@@ -14,6 +14,7 @@ from jjq.directory import sink
 from tests.compat.harness import run_cli
 from tests.support.cold import maintain
 from tests.support.kept_segments import ROWS, add_segment, contents, day, load
+from tests.support.kept_topics import keep_earlier_topics
 from tests.support.stores import assert_intact, flip
 from tests.support.tables import eager_snapshots, files_with, pass_history  # noqa: F401
 
@@ -143,7 +144,8 @@ def test_a_backup_and_a_rebuilt_catalog_have_both_topics(store, tmp_path):
 
 
 @pytest.mark.slow
-def test_statistics_add_up_to_the_space_on_disk(store):
+def test_statistics_add_up_to_the_space_on_disk(store, monkeypatch):
+    keep_earlier_topics(monkeypatch)
     load(store, 4)
     for number in range(6):
         store.overwrite_topic("t", day(3, number), "day = 3")

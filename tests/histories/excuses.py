@@ -22,7 +22,6 @@ from tests.histories.history import (
 )
 
 STALL_S = 5  # after this long, a timeout has a real cause
-KEPT_TOPICS = 3  # the replaced topics of a table without a `history`
 CORRECTIONS = {Kind.CORRECT, Kind.EDIT}
 
 
@@ -49,14 +48,10 @@ class Case:
         return self.history.has_run(operation, undo.since, undo.ended)
 
     def may_lack_replaced_topic(self) -> bool:
-        """Whether the topic of the position may be gone. Without a `history`, only the latest is sure to be kept."""
+        """Whether the topic of the position may be gone. No history runs for a day, or has 200 swaps."""
         swaps = [write for write in self.passed if write.kind in SWAPS]
         erasures = [write for write in self.passed if write.kind is Kind.ERASE]
-        if any(swap.began <= erasure.ended for swap in swaps for erasure in erasures):
-            return True
-        if self.history.keeps_replaced_topics:
-            return False
-        return len(swaps) > 1 and len(self.history.between(0, self.call.ended, SWAPS)) > KEPT_TOPICS
+        return any(swap.began <= erasure.ended for swap in swaps for erasure in erasures)
 
     @property
     def is_feed(self) -> bool:

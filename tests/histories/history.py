@@ -196,10 +196,9 @@ class Read(Call):
 
 
 class History:
-    def __init__(self, calls: Iterable[Call], is_keyed: bool = False, keeps_replaced_topics: bool = False) -> None:
+    def __init__(self, calls: Iterable[Call], is_keyed: bool = False) -> None:
         self.calls = sorted(calls, key=lambda call: call.began)
         self.is_keyed = is_keyed
-        self.keeps_replaced_topics = keeps_replaced_topics  # the table has a `history`
         self.attempts = [call for call in self.calls if isinstance(call, Write)]
         self.writes = [write for write in self.attempts if not write.error or write.is_uncertain]
         self.reads = [call for call in self.calls if isinstance(call, Read)]

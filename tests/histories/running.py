@@ -81,7 +81,7 @@ def new_site(folder: Path, backend: str, database: str | None, **settings: Any) 
 
 
 def history_of(site: Site, clients: Iterable[Client]) -> History:
-    return History([call for client in clients for call in client.calls], site.shape == KEYED, site.has_history)
+    return History([call for client in clients for call in client.calls], site.shape == KEYED)
 
 
 def run_script(site: Site, readers: list[Reader], script: str) -> History:

@@ -30,20 +30,20 @@ def test_every_row_has_a_script():
 
 
 @pytest.mark.sampled(8, fast=1)
-@pytest.mark.parametrize("column", ["Without `history`", "With `history`"], ids=["default", "history"])
+@pytest.mark.parametrize("has_history", [False, True], ids=["default", "history"])
 @pytest.mark.parametrize(
     ("row", "steps"), [pytest.param(row, steps, id=steps) for row, scripts in SCRIPTS.items() for steps in scripts]
 )
 @pytest.mark.parametrize(
     "backend", ["directory", *(pytest.param(name, marks=pytest.mark.slow) for name in ("directory-broker", "postgres"))]
 )
-def test_feeds_notice_what_the_table_says(sites, backend, row, steps, column):
-    site = sites(backend, shape=TYPED, partitions=2, has_history=column == "With `history`")
+def test_feeds_notice_what_the_table_says(sites, backend, row, steps, has_history):
+    site = sites(backend, shape=TYPED, partitions=2, has_history=has_history)
     readers = [READERS[name](0) for name in FEEDS]
     afterwards = "" if "add_key" in steps else TWO_DAYS
     history = run_script(site, readers, f"{TWO_DAYS} read {TWO_DAYS} {steps} {afterwards} read")
 
-    cell = FEED_TABLE[row][column].removeprefix("May raise ").strip("`")
+    cell = FEED_TABLE[row]["Result"].strip("`")
     error_code = None if cell == "ok" else getattr(jjq, cell).code
     assert {reader.name: reader.calls[-1].error for reader in readers} == dict.fromkeys(FEEDS, error_code), str(history)
     if cell == "ok":

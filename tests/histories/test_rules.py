@@ -72,9 +72,6 @@ CASES = {
     ),
     "loss without a cause": (4, [read("feed", 1), LOST_FEED], write(0, kind=Kind.EMPTY), write(2, kind=Kind.EMPTY)),
     "loss at a correction": (4, [read("feed", 0), delete(2, A), LOST_FEED], write(1, kind=Kind.ERASE), write(2, kind=Kind.ERASE)),
-    "loss with three replaced topics": (
-        4, [read("feed", 1), delete(2, A), delete(2, B), delete(2, C), LOST_FEED], write(0), delete(0, A),
-    ),
     "crash": (4, [read("feed", 0), write(1, kind=Kind.EMPTY)], read("feed", 3, error="exception"), LOST_FEED),
     "needless conflict": (4, [delete(1, A, error="commit_conflict")], delete(1, B), write(1, kind=Kind.TRIM)),
     "needless block": (
@@ -111,13 +108,12 @@ def test_only_the_wrong_history_breaks_its_rule(case):
 @pytest.mark.parametrize(
     ("kind", "table", "rules"),
     [
-        (Kind.CORRECT, {}, []),
-        (Kind.CORRECT, {"keeps_replaced_topics": True}, [4]),
-        (Kind.REPLACE, {"keeps_replaced_topics": True}, [4]),
-        (Kind.REPLACE, {"keeps_replaced_topics": True, "is_keyed": True}, []),
+        (Kind.CORRECT, {}, [4]),
+        (Kind.REPLACE, {}, [4]),
+        (Kind.REPLACE, {"is_keyed": True}, []),
     ],
 )
-def test_a_history_leaves_only_a_keyed_feed_a_reason_to_fail(kind, table, rules):
+def test_swaps_give_only_a_keyed_feed_a_reason_to_fail(kind, table, rules):
     calls = [read("feed", 0), *(write(1, kind=kind) for _ in range(4)), LOST_FEED]
     assert [finding.rule for finding in violations(History(calls, **table))] == rules
 

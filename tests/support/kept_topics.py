@@ -3,7 +3,7 @@
 import pyarrow as pa
 
 from jjq.engine.maintenance.run import Maintenance
-from jjq.engine.swaps import hidden_topics
+from jjq.engine.swaps import hidden_topics, replaced_limits
 
 ROWS = 1000
 
@@ -29,9 +29,15 @@ def kept_ids(store, name="t"):
     return [row.id for row in hidden_topics.find_replaced(store.context, name)]
 
 
-def maintain(store, **options):
+def keep_earlier_topics(monkeypatch, count=2):
+    """Makes a table without a `history` keep only its latest replaced topic, and those that were current for longest."""
+    monkeypatch.setattr(replaced_limits, "MAX_TOPICS", 0)
+    monkeypatch.setattr(replaced_limits, "_LONGEST_SPARED", count)
+
+
+def maintain(store, *, thorough=True, **options):
     """Runs maintenance with the options of `Maintenance`, such as `now`, and requires it to succeed."""
     with Maintenance(store.context, **options) as maintenance:
-        maintenance.run()
+        maintenance.run(thorough=thorough)
     assert (maintenance.report.busy, maintenance.report.errors) == (False, [])
     return maintenance.report

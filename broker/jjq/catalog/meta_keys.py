@@ -43,6 +43,7 @@ class Meta(enum.Enum):
     AWAKE = "awake {}", TOPIC, DROP, DROP, DROP
     WAKE_AT = "wake at {}", TOPIC, DROP, DROP, DROP
     DORMANT_UNDER = "dormant under {}", TABLE, DROP, DROP, KEEP
+    REPLACED_USAGE = "replaced usage {}", TABLE, DROP, DROP, DERIVE  # without it, the replaced topics are measured
     DEAD_LETTERS = "dead letters {}", TOPIC, KEEP, KEEP, KEEP
     CHANNEL_DEAD_LETTERS = "channel letters {}", TOPIC, KEEP, KEEP, KEEP
     DEAD_LETTER_ROUTE = "letters {} {}", TOPIC, KEEP, KEEP, KEEP  # a redaction needs it even after the source is gone

@@ -46,6 +46,12 @@ SELECT COUNT(*) - (
     AND (SELECT substr(name, 44) FROM topics WHERE id = substr(key, 9) AND {is_earlier}) = :name)
 FROM topics WHERE {is_earlier} AND substr(name, 44) = :name
 
+-- name: topic_bytes
+-- The size of a topic's closed segments and snapshots, and whether it has large objects.
+SELECT (SELECT COALESCE(SUM(length), 0) FROM segments WHERE topic_id = :topic_id)
++ (SELECT COALESCE(SUM(length), 0) FROM snapshots WHERE topic_id = :topic_id),
+EXISTS (SELECT 1 FROM object_references WHERE topic_id = :topic_id)
+
 -- name: objects_of_name
 -- The large objects of a topic and of those that it has replaced.
 SELECT DISTINCT r.hash FROM object_references r CROSS JOIN topics t

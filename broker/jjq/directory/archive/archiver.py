@@ -22,7 +22,7 @@ from jjq.base.clock import now_us
 from jjq.catalog.base import Catalog
 from jjq.catalog.rows import MAX_OFFSET
 from jjq.catalog.uploads import Alias, LocalObject
-from jjq.config import TopicConfig, replaced_topics_us
+from jjq.config import TopicConfig
 from jjq.directory import layout, sidecars
 from jjq.directory import root as directory
 from jjq.directory.archive import alias_manifests, policy
@@ -259,14 +259,14 @@ class Archiver:
     def _load_topics(self) -> dict[str, tuple[TopicRow, TopicConfig]]:
         """Returns the awake topics to archive, by ID. Retired topics are left out, because they are about to be deleted.
 
-        Under a `history`, replaced topics have the local retention of the current topic, whose files they share.
+        Replaced topics have the local retention of the current topic, whose files they share.
         """
         retired_ids = {row[0] for row in self._catalog.driver.rows("retired_topics", count=MAX_OFFSET)}
         rows = [row for row in self._catalog.awake_topics() if row.id not in retired_ids]
         configs = {row.name: row.settings for row in rows}
         for name in filter(is_replaced, list(configs)):
             current_config = configs.get(visible_name(name))
-            if current_config is not None and replaced_topics_us(current_config) is not None:
+            if current_config is not None:
                 configs[name] = replace(
                     configs[name],
                     local_retention_us=current_config.local_retention_us,

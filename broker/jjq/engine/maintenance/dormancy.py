@@ -1,16 +1,15 @@
 """Expires hidden topics, and makes the replaced ones dormant once they need no more work.
 
-A `history` can keep hundreds of replaced topics. Each is sealed and archived once, and maintenance then passes over it;
+A table can keep hundreds of replaced topics. Each is sealed and archived once, and maintenance then passes over it;
 see `catalog/dormant.py`. It is woken for an eviction, and when the conditions under which it fell dormant change.
 """
 
 import json
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Sequence
 
 from jjq.base.names import is_earlier
 from jjq.catalog.meta_keys import Meta
 from jjq.engine.swaps import hidden_topics
-from jjq.errors import JjqError
 from jjq.format.codec import crc32c
 from jjq.model import TopicRow, is_hidden, visible_name
 from jjq.storage.context import Context
@@ -19,7 +18,9 @@ from jjq.storage.upkeep import Housekeeping
 type TryStep = Callable[..., bool]  # takes a label, a function and its arguments, and reports a failure
 
 
-def expire_and_wake(context: Context, topics: Sequence[TopicRow], now: int, try_step: TryStep) -> bool:
+def expire_and_wake(
+    context: Context, topics: Sequence[TopicRow], now: int, try_step: TryStep, *, thorough: bool
+) -> bool:
     """Retires or deletes the hidden topics that are due, and wakes the dormant ones that have work.
 
     `topics` has the awake ones. Returns False if the store has no hidden topics.
@@ -31,9 +32,8 @@ def expire_and_wake(context: Context, topics: Sequence[TopicRow], now: int, try_
         return False
     if names:
         context.catalog.dormant.wake_due(now)
-    awake_ids = {topic.id for topic in hidden_rows}
     for name in names:
-        try_step(name, _review_earlier_topics, context, name, current_topics.get(name), awake_ids, now)
+        try_step(name, _review_earlier_topics, context, name, current_topics.get(name), now, thorough)
     retired_ids = hidden_topics.retirement_times(context)
     for topic in hidden_rows:
         if topic.id not in retired_ids and not is_earlier(topic.name):
@@ -42,22 +42,17 @@ def expire_and_wake(context: Context, topics: Sequence[TopicRow], now: int, try_
 
 
 def _review_earlier_topics(
-    context: Context, name: str, current_topic: TopicRow | None, awake_ids: Container[str], now: int
+    context: Context, name: str, current_topic: TopicRow | None, now: int, thorough: bool
 ) -> None:
     catalog = context.catalog
-    if current_topic is not None and hidden_topics.history_us(current_topic) is not None:
-        key = Meta.DORMANT_UNDER.key(current_topic.table_id)
-        if catalog.meta(key) != (conditions := _conditions(context, current_topic)):
-            catalog.dormant.wake_name(name)
-            catalog.set_meta(key, conditions, durable=False)
-    else:
-        rows = [row for row in hidden_topics.find_replaced(context, name) if is_earlier(row.name)]
-        if all(row.id in awake_ids for row in rows):
-            for row in rows:
-                hidden_topics.reap(context, row, current_topic, now)
-        else:  # the `history` has just been removed, so reads of the older topics get their grace period
-            catalog.dormant.wake_name(name)
-    hidden_topics.retire_earlier_topics(context, name, current_topic, now)
+    hidden_topics.retire_expired(context, name, current_topic, now)
+    if current_topic is None:
+        return
+    hidden_topics.retire_surplus(context, current_topic, thorough=thorough)
+    key = Meta.DORMANT_UNDER.key(current_topic.table_id)
+    if catalog.meta(key) != (conditions := _conditions(context, current_topic)):
+        catalog.dormant.wake_name(name)
+        catalog.set_meta(key, conditions, durable=False)
 
 
 def _conditions(context: Context, current_topic: TopicRow) -> str:
@@ -65,22 +60,18 @@ def _conditions(context: Context, current_topic: TopicRow) -> str:
     config = current_topic.settings
     cold = context.cold.settings() if context.cluster is None else None
     bucket = None if cold is None else crc32c(f"{cold.url} {cold.token}".encode())
-    return json.dumps([current_topic.name, config.local_retention_us, config.local_retention_bytes, bucket])
+    local_limits = config.local_retention_us, config.local_retention_bytes
+    return json.dumps([current_topic.name, *local_limits, bucket, hidden_topics.has_default_period(current_topic)])
 
 
 def find_candidates(topics: Sequence[TopicRow]) -> list[TopicRow]:
-    """Returns those of the topics that may become dormant, which are the earlier topics of tables with a `history`."""
-    earlier_topics = [topic for topic in topics if is_earlier(topic.name)]
-    names = {visible_name(topic.name) for topic in earlier_topics}
-    names_with_history = {topic.name for topic in topics if topic.name in names and _has_history(topic)}
-    return [topic for topic in earlier_topics if visible_name(topic.name) in names_with_history]
-
-
-def _has_history(current_topic: TopicRow) -> bool:
-    try:
-        return hidden_topics.history_us(current_topic) is not None
-    except JjqError:  # maintenance has reported the invalid settings
-        return False
+    """Returns those of the topics that may become dormant, which are the earlier topics in which nothing expires."""
+    topics_by_name = {topic.name: topic for topic in topics}
+    return [
+        topic
+        for topic in topics
+        if is_earlier(topic.name) and hidden_topics.is_left_alone(topic, topics_by_name.get(visible_name(topic.name)))
+    ]
 
 
 def sleep_if_finished(context: Context, housekeeping: Housekeeping, topic: TopicRow, now: int) -> None:

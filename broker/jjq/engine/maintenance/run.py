@@ -141,7 +141,9 @@ class Maintenance:
         """
         topics = self._catalog.awake_topics()
         with self._claim("cleanup", "store") as is_claimed:
-            if is_claimed and dormancy.expire_and_wake(self._context, topics, self._now(), self._try_step):
+            if is_claimed and dormancy.expire_and_wake(
+                self._context, topics, self._now(), self._try_step, thorough=thorough
+            ):
                 for topic_id, retired_at in hidden_topics.retirement_times(self._context).items():
                     if self._grace_us <= 0 or self._now() - retired_at >= self._grace_us:
                         self._try_step(
@@ -286,6 +288,7 @@ class Maintenance:
             self.seal,
             partial(self._seal_active, valid_topics),
             partial(self.expire, *expiring_topics),
+            partial(self._delete_replaced, valid_topics, has_room),
         ]
         for step in steps:
             if has_room():
@@ -295,6 +298,14 @@ class Maintenance:
             self._try_step("reclaiming space", step)
             self.remove_obsolete(has_room)
         return has_room()
+
+    def _delete_replaced(self, topics: list[TopicRow], has_room: Callable[[], bool]) -> None:
+        """Deletes the replaced topics that only the default period keeps, oldest first, until there is room."""
+        for row in hidden_topics.list_dispensable(self._context, topics):
+            if has_room() or self._stop.is_set():
+                return
+            hidden_topics.delete_dispensable(self._context, row, self._now())
+            self.remove_obsolete(has_room)
 
     def _seal_active(self, topics: list[TopicRow]) -> None:
         """Closes and seals the active segments, which are neither compressed nor subject to retention."""

@@ -1,7 +1,7 @@
 """Names, retires and expires drafts and replaced topics.
 
-A table with a `history` keeps all its replaced topics for that long, and any other keeps three for a day. The settings
-of the current topic decide.
+A table keeps all its replaced topics for one period: its `history`, or else a day or its shorter retention. The settings
+of the current topic decide. Without a `history`, `replaced_limits.py` also bounds their number and size.
 
 A replaced topic beyond those limits is *retired*: it stays for the grace period, so that planned reads can finish, and
 for as long as a load needs it. Swaps and maintenance pass over it, so frequent swaps do not slow them down. Until it is
@@ -11,13 +11,15 @@ deleted, a longer `history` reinstates it.
 import contextlib
 import itertools
 import uuid
+from collections.abc import Iterable, Mapping
 
 from jjq.catalog.meta_keys import Meta
 from jjq.catalog.pipes import PipeCatalog
 from jjq.catalog.rows import MAX_OFFSET
-from jjq.config import DAY_US, GRACE_US, replaced_topics_us
+from jjq.config import DAY_US, GRACE_US, replaced_period_us, replaced_topics_us
 from jjq.engine import inventory, topics
 from jjq.engine.inventory import hidden_at
+from jjq.engine.swaps import replaced_limits
 from jjq.errors import TopicDeleted
 from jjq.history.continuation import CORRECT
 from jjq.model import DRAFT_PREFIX, TopicRow, is_replaced, replaced_name, visible_name
@@ -25,10 +27,9 @@ from jjq.plans.retaining_drafts import HOLD
 from jjq.storage.context import Context
 from jjq.storage.upkeep import STAGED_US
 
-RETAINED_US = DAY_US  # how long a replaced topic is kept without a `history`
+_LONGEST_LOAD_US = DAY_US  # an older one has probably been killed
 _PLANNING_US = 10 * 10**6  # allowed between a load's read point and the creation of its draft
 _MAX_CHECKED = 64  # retired topics that a swap considers; loads may still need the oldest
-_MAX_EARLIER_TOPICS = 2  # replaced topics of a name, besides the latest
 
 
 def draft_name(name: str) -> str:
@@ -40,15 +41,19 @@ def earlier_name(row: TopicRow) -> str:
     return replaced_name(visible_name(row.name), row.id)
 
 
-def history_us(current_topic: TopicRow | None) -> int | None:
-    """How long a table keeps all its replaced topics, or None if it keeps only three."""
-    return None if current_topic is None else replaced_topics_us(current_topic.settings)
+def has_default_period(current_topic: TopicRow) -> bool:
+    return replaced_topics_us(current_topic.settings) is None
 
 
 def kept_us(current_topic: TopicRow | None) -> int:
-    """How long a table keeps a replaced topic at most."""
-    duration_us = history_us(current_topic)
-    return RETAINED_US if duration_us is None else duration_us
+    """How long a table keeps its replaced topics. A killed deletion leaves no current topic."""
+    return DAY_US if current_topic is None else replaced_period_us(current_topic.settings)
+
+
+def is_left_alone(replaced_topic: TopicRow, current_topic: TopicRow | None) -> bool:
+    """Whether no record of a replaced topic expires before the topic does. Only a keyed `history` goes on in it."""
+    has_chosen_period = current_topic is not None and not has_default_period(current_topic)
+    return has_chosen_period or replaced_topic.settings.history_us is None
 
 
 def find_replaced(context: Context, name: str | None) -> list[TopicRow]:
@@ -70,7 +75,7 @@ def _retire(context: Context, row: TopicRow) -> None:
 
 def reinstate_covered(context: Context, current_topic: TopicRow) -> None:
     """Reinstates the retired topics of a table that its `history` covers."""
-    if history_us(current_topic) is None or not (retired_ids := retirement_times(context)):
+    if has_default_period(current_topic) or not (retired_ids := retirement_times(context)):
         return
     for row, _, _ in inventory.list_hidden(context, current_topic.name, retired=True):
         if row.id in retired_ids and _is_covered(row, current_topic, context.now_us()):
@@ -81,7 +86,7 @@ def _is_covered(row: TopicRow, current_topic: TopicRow | None, now: int) -> bool
     """Returns whether the replaced topic `row` is within the `history` of its table."""
     if current_topic is None or current_topic.table_id != row.table_id:
         return False
-    duration_us = history_us(current_topic)
+    duration_us = replaced_topics_us(current_topic.settings)
     return duration_us is not None and now - hidden_at(row) < duration_us
 
 
@@ -91,12 +96,18 @@ def _reinstate(context: Context, row: TopicRow) -> None:
     driver.run("drop_meta", durable=False, key=Meta.RETIRED.key(row.id))
 
 
-def after_swap(context: Context, name: str, current_topic: TopicRow | None) -> None:
-    """Retires a name's replaced topics beyond the limit, and deletes some whose grace period has ended.
+def after_swap(context: Context, name: str, moved_topics: Mapping[str, TopicRow]) -> None:
+    """Retires a name's replaced topics beyond the limits, and deletes some whose grace period has ended.
 
-    It deletes up to one topic more than it retires, so that retired topics do not pile up without maintenance.
+    `moved_topics` has the topics of the swap or rename, by their new names. It deletes up to one topic more than it
+    retires, so that retired topics do not pile up without maintenance.
     """
-    if rows := retire_earlier_topics(context, name, current_topic, context.now_us()):
+    current_topic = moved_topics.get(name)
+    replaced_topic = moved_topics.get(replaced_name(name))
+    rows = retire_expired(context, name, current_topic, context.now_us())
+    if current_topic is not None and replaced_topic is not None and has_default_period(current_topic):
+        rows += _retire_all(context, replaced_limits.find_surplus_after_swap(context, current_topic, replaced_topic))
+    if rows:
         due_ids = (
             topic_id
             for topic_id, retired_at in retirement_times(context, _MAX_CHECKED).items()
@@ -107,13 +118,30 @@ def after_swap(context: Context, name: str, current_topic: TopicRow | None) -> N
         list(itertools.islice(deleted_ids, len(rows) + 1))
 
 
-def retire_earlier_topics(context: Context, name: str, current_topic: TopicRow | None, now: int) -> list[TopicRow]:
-    """Retires the earlier topics of a name that need not be kept, oldest first, and returns them."""
-    duration_us = history_us(current_topic)
-    if duration_us is None:
-        rows = _find_surplus_topics(context, name, now)
-    else:
-        rows = _find_expired_topics(context, name, now - duration_us)
+def retire_expired(context: Context, name: str, current_topic: TopicRow | None, now: int) -> list[TopicRow]:
+    """Retires the earlier topics of a name whose period has ended, oldest first, and returns them."""
+    return _retire_all(context, _find_expired_topics(context, name, now - kept_us(current_topic)))
+
+
+def retire_surplus(context: Context, current_topic: TopicRow, *, thorough: bool) -> None:
+    """Applies the limits of the default period. Only a `thorough` call notices that sizes changed without a swap."""
+    if has_default_period(current_topic) and (thorough or not replaced_limits.is_measured(context, current_topic)):
+        _retire_all(context, replaced_limits.find_surplus(context, current_topic))
+
+
+def list_dispensable(context: Context, topics: Iterable[TopicRow]) -> list[TopicRow]:
+    """Returns the replaced topics that give way when the disk is full, oldest first. No `history` covers them."""
+    names = {name for (name,) in context.catalog.driver.rows("names_with_earlier_topics")}
+    tables = (topic for topic in topics if topic.name in names and has_default_period(topic))
+    return sorted((*replaced_limits.list_unspared(context, table) for table in tables), key=hidden_at)
+
+
+def delete_dispensable(context: Context, row: TopicRow, now: int) -> None:
+    _retire(context, row)
+    delete_retired(context, row.id, now)
+
+
+def _retire_all(context: Context, rows: list[TopicRow]) -> list[TopicRow]:
     for row in rows:
         _retire(context, row)
     return rows
@@ -148,7 +176,7 @@ def delete_retired(context: Context, topic_id: str, now: int) -> bool:
 
 def _is_needed_by_a_load(context: Context, row: TopicRow) -> bool:
     """Returns whether a running overwrite began on the replaced topic `row`, and must still compare its rows."""
-    if context.now_us() - hidden_at(row) >= RETAINED_US:  # the load has probably been killed
+    if context.now_us() - hidden_at(row) >= _LONGEST_LOAD_US:
         return False
     hidden_topics = inventory.list_newest_hidden(context, visible_name(row.name), 0)
     drafts = [draft for draft, _, _ in hidden_topics if draft.draft.mode in (CORRECT, HOLD)]
@@ -156,47 +184,14 @@ def _is_needed_by_a_load(context: Context, row: TopicRow) -> bool:
     return any(start <= draft.created_at < end + _PLANNING_US for draft in drafts for start, end in periods)
 
 
-def _find_surplus_topics(context: Context, name: str, now: int) -> list[TopicRow]:
-    """Returns the replaced topics of a name that need not be kept. The most recently replaced one always stays.
-
-    Of the others, the topics that were current for longest are kept, because a faulty job replaces a topic many times
-    in a row. A topic that a revert has copied has the lowest priority, since its copy has the same history.
-    """
-    rows = find_replaced(context, name)
-    table_id = next((row.table_id for row in rows if row.name == replaced_name(name)), None)
-    earlier_topics = [row for row in rows if row.name == earlier_name(row)]
-    usable_topics = [
-        row
-        for row in earlier_topics
-        if row.table_id == table_id and _time_as_current_us(row) and now - hidden_at(row) < RETAINED_US
-    ]
-    usable_topics.sort(key=_time_as_current_us, reverse=True)
-    if len(usable_topics) > _MAX_EARLIER_TOPICS:
-        possible_copies = [*rows, *filter(None, [context.catalog.topic(name)])]
-        usable_topics.sort(key=lambda row: any(other.revert.reverted_topic(row.id) for other in possible_copies))
-    retained_topics = usable_topics[:_MAX_EARLIER_TOPICS]
-    return [row for row in earlier_topics if row not in retained_topics]
-
-
-def _time_as_current_us(row: TopicRow) -> int:
-    return sum(end - start for start, end in row.tenure.current_during)
-
-
 def reap(context: Context, row: TopicRow, current_topic: TopicRow | None, now: int) -> None:
-    """Deletes a hidden topic if it was replaced, or abandoned as a draft, long enough ago.
-
-    At the end of a `history`, the topic is retired instead, because that may be shorter than a read or a load.
-    """
+    """Retires a replaced topic at the end of its period, and deletes a draft that was abandoned long enough ago."""
     if is_replaced(row.name):
-        is_due = now - hidden_at(row) >= kept_us(current_topic)
-        if is_due and history_us(current_topic) is not None:
+        if now - hidden_at(row) >= kept_us(current_topic):
             _retire(context, row)
-            return
-    else:
-        is_due = (
-            now - row.created_at > STAGED_US
-            and now - context.storage.topics.modified_us(row.id) > STAGED_US
-            and not any(pipe.id in row.draft.pipes for pipe in PipeCatalog(context.catalog.driver).all())
-        )
-    if is_due:
+    elif (
+        now - row.created_at > STAGED_US
+        and now - context.storage.topics.modified_us(row.id) > STAGED_US
+        and not any(pipe.id in row.draft.pipes for pipe in PipeCatalog(context.catalog.driver).all())
+    ):
         topics.delete(context, row)

@@ -1,8 +1,8 @@
 """Keeps a correction or revert from making records expire sooner."""
 
 from jjq.catalog.rows import Statements
-from jjq.config import replaced_topics_us
 from jjq.engine.early_closes import weighting_of
+from jjq.engine.swaps.hidden_topics import is_left_alone
 from jjq.engine.swaps.inherited_settings import raised_limits
 from jjq.history.versions import Change
 from jjq.model import DRAFT_PREFIX, Segment, TopicRow, is_hidden, is_replaced, visible_name
@@ -44,13 +44,9 @@ def _read_closed_segments(tx: Statements, topic: TopicRow) -> dict[int, list[Seg
 def select_expiring_topics(topics: list[TopicRow]) -> list[TopicRow]:
     """Returns the topics to which retention applies, omitting hidden topics in which it would remove too much.
 
-    A draft lacks the consumers that retention waits for. A replaced topic lacks later increases of its table's limits,
-    and must stay complete throughout its table's `history`.
+    A draft lacks the consumers that retention waits for. A replaced topic must stay complete throughout its period.
     """
-    current_topics = {topic.table_id: topic for topic in topics if not is_hidden(topic.name)}
-    names_with_history = {
-        topic.name for topic in current_topics.values() if replaced_topics_us(topic.settings) is not None
-    }
+    current_topics = {topic.name: topic for topic in topics if not is_hidden(topic.name)}
 
     def is_exempt(topic: TopicRow) -> bool:
         if topic.name.startswith(DRAFT_PREFIX):
@@ -58,8 +54,7 @@ def select_expiring_topics(topics: list[TopicRow]) -> list[TopicRow]:
             return bool(topic.draft.replaces and (topic.settings.key or not topic.draft.pipes))
         if not is_replaced(topic.name):
             return False
-        if visible_name(topic.name) in names_with_history:
-            return True
-        return bool(raised_limits(current_topics.get(topic.table_id, topic), topic))
+        current_topic = current_topics.get(visible_name(topic.name))
+        return is_left_alone(topic, current_topic) or bool(raised_limits(current_topic or topic, topic))
 
     return [topic for topic in topics if not is_exempt(topic)]

@@ -468,7 +468,7 @@ def _move(
     moved_by_name = {row.name: row for row in moved_topics}
     for name in set(map(visible_name, names)):
         try:
-            hidden_topics.after_swap(context, name, moved_by_name.get(name))
+            hidden_topics.after_swap(context, name, moved_by_name)
         except JjqError as error:  # the swap has succeeded
             _log.warning("maintenance will delete an earlier topic %r: %s", name, error)
     return moved_by_name

@@ -116,8 +116,9 @@ def test_interrupted_recovery_gives_the_current_table_and_no_placeholder(memory_
 
 
 @pytest.mark.crash
-@pytest.mark.sampled(1)
-@pytest.mark.parametrize("step", range(20, 260, 23))
+@pytest.mark.parametrize(
+    "step", [135, *(pytest.param(step, marks=pytest.mark.exhaustive) for step in range(20, 260, 17))]
+)
 def test_recovery_continues_after_a_kill(memory_disk, step):
     path = memory_disk / "store"
     with jjq.open(path, maintenance=False) as store:

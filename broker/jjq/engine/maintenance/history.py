@@ -111,10 +111,13 @@ class HistoryMaintenance:
                     "object storage was rewritten recently"
                 )
         space = self._context.storage.space
-        if parts and space is not None and space.is_short():
+        commit = partial(self._commit_bases, topic, start_offsets)
+        if not parts:
+            return
+        if space is None:
+            self._build_bases(topic, parts, commit)
+        elif space.is_short() or self._try_to_build(topic, parts, commit) is not None:
             self._move_singly(topic, parts, start_offsets, space)
-        elif parts:
-            self._build_bases(topic, parts, partial(self._commit_bases, topic, start_offsets))
 
     def move_bases_now(self, topic: TopicRow, end_offsets: Mapping[int, int], *, waits: bool) -> None:
         """Like `drop_expired`, for a vacuum. With `waits`, the bases wait for every subscriber, channel and pipe."""
@@ -128,10 +131,13 @@ class HistoryMaintenance:
         """Advances one base snapshot at a time, so that each can use the disk space that the earlier ones freed.
 
         If a base does not fit, the topic's cache snapshots are dropped. Then the segments of its partition are thinned,
-        and those of the later ones if necessary. From then on writers wait, because they would take the space.
+        and those of the later ones if necessary. If space is short, writers then wait, because they would take what
+        is freed.
         """
         commit = partial(self._commit_bases, topic, dict(start_offsets))
-        parts = sorted(parts, key=lambda part: part.end - start_offsets[part.partition])
+        current_starts = {row.partition: row.start_offset for row in self._catalog.partitions(topic.id)}
+        parts = [part for part in parts if current_starts.get(part.partition) == start_offsets[part.partition]]
+        parts.sort(key=lambda part: part.end - start_offsets[part.partition])
         unthinned_parts = {part.partition: part for part in parts}
         refusal = None
 
@@ -140,14 +146,15 @@ class HistoryMaintenance:
                 part = unthinned_parts.pop(next(iter(unthinned_parts)))
                 with contextlib.suppress(DataLoss):  # the topic has just been emptied
                     if candidates := thinning.find_candidates(self._context, topic, part):
-                        space.hold_writers()
+                        if space.is_short():
+                            space.hold_writers()
                         thinning.thin(self._context, topic, part, candidates, self._free_space_unless_stopped)
                         return True
             return False
 
         try:
             for part in parts:
-                while (error := self._try_to_build(topic, part, commit)) is not None:
+                while self._free_space_unless_stopped() and (error := self._try_to_build(topic, [part], commit)):
                     if not self._drop_caches(topic) and not thin_next():
                         refusal = error
                         break
@@ -158,12 +165,11 @@ class HistoryMaintenance:
             raise refusal
 
     def _try_to_build(
-        self, topic: TopicRow, part: TablePart, commit: Callable[[list[TableSnapshot]], None]
+        self, topic: TopicRow, parts: Sequence[TablePart], commit: Callable[[list[TableSnapshot]], None]
     ) -> StoreError | None:
-        """Builds one base. Returns the error if it does not fit."""
-        self._remove_obsolete()
+        """Like `_build_bases`, but returns the error if a base does not fit."""
         try:
-            self._build_bases(topic, [part], commit)
+            self._build_bases(topic, parts, commit)
         except StoreError as error:
             if not is_out_of_space(error):
                 raise

@@ -173,6 +173,21 @@ def test_object_of_a_push_that_died_after_its_append_goes(store, stored_names, m
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("store", ["cold"], indirect=True)
+def test_push_that_died_before_storing_its_object_does_not_stop_a_vacuum(store, stored_names):
+    topic = create(store)
+    commit(store, topic, ANN, BOB)
+    store.maintain()
+    store.context.catalog.objects.reserve("1" * 32, "2" * 64, 6, topic.id, store.context.now_us())
+    store.delete_rows("t", "id = 1")
+
+    store.vacuum("t", 0)
+
+    assert stored_names() == {"bob"}
+    assert store.list_objects() == []
+
+
+@pytest.mark.slow
 def test_links_end_with_their_last_file(store):
     topic = create(store)
     topic.push_file(io.BytesIO(b"<file>"), ANN)

@@ -72,7 +72,7 @@ def _uncommitted_values(site: Site, history: History) -> set[bytes]:
     """
     killed_writes = (write for write in history.writes if write.error and write.kind in _STAGING_KINDS)
     forms = [b"object %d;", b"note %d;"] if site.shape == KEYED else [b"object %d;"]
-    return {form % row.n for write in killed_writes for row in write.added for form in forms}
+    return {form % row.n for write in killed_writes for row in write.added | write.discarded for form in forms}
 
 
 def _unknown_objects(store: jjq.Store, history: History) -> set[str]:

@@ -157,6 +157,7 @@ class Write(Call):
     kind: Kind
     effects: list[Effect] = field(default_factory=list)
     restores: bool = False  # its rows have been in the table before
+    discarded: State = frozenset()  # it stages these rows, and never commits them
     redacted: State = frozenset()  # in the table and its earlier versions
     redacted_ids: frozenset[int] = frozenset()  # it may also erase other rows with these
     is_forced: bool = False  # it gives up concurrent appends

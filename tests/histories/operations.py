@@ -184,8 +184,9 @@ def push_batch_twice(w: Writer) -> None:
 @operation(WRITER)
 def commit_stage(w: Writer) -> None:
     rows = w.new_rows(4)
-    with w.write(Kind.COMMIT, w.adding(rows)):
-        for finish, written in ((w.store.discard, w.new_rows(1)), (w.store.commit, rows)):
+    discarded_rows = w.new_rows(1)
+    with w.write(Kind.COMMIT, w.adding(rows), discarded=frozenset(discarded_rows)):
+        for finish, written in ((w.store.discard, discarded_rows), (w.store.commit, rows)):
             stage = w.store.stage()
             stage.write(TOPIC, w.arrow(written), key=w.key_column, headers=w.header_column(written))
             finish(stage.finish())

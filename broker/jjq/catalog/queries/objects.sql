@@ -49,7 +49,9 @@ SELECT id FROM object_references WHERE record_offset IN (-1, -3) LIMIT 1
 SELECT id FROM object_references WHERE hash = :hash AND record_offset <> -3 AND partition <> -2
 
 -- name: drop_unbegun_references
-DELETE FROM object_references WHERE record_offset = -3
+-- Also drops the copies that corrections have made of them, whose IDs begin alike; see `copy_unplaced_references`.
+DELETE FROM object_references WHERE partition = -1 AND (hash, substr(id, 1, 16)) IN (
+SELECT hash, substr(id, 1, 16) FROM object_references WHERE record_offset = -3)
 
 -- name: mark_orphaned_reference
 UPDATE object_references SET record_offset = -2 WHERE id = :id

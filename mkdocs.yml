@@ -95,6 +95,7 @@ nav:
           - reference/topics.md
           - reference/types.md
           - reference/tables.md
+          - reference/what-a-table-keeps.md
           - reference/corrections.md
           - reference/partition-columns.md
           - reference/versions.md

@@ -60,8 +60,8 @@ ELSEWHERE = {
     "A [`version`](../guides/time-travel.md) takes the place of `end`.",
     jjq.Channel.run: "`retry_delay`, `time_limit` and `grace` are seconds, and the delay doubles with each attempt up to "
     "ten minutes. See the [guide](../guides/services.md#bill-them-in-a-worker) and [rules](consumers.md#workers).",
-    jjq.Store.vacuum: "See [vacuum](tables.md#vacuum).",
-    jjq.Store.erase_replaced: "See [leftover drafts](topics.md#leftover-drafts).",
+    jjq.Store.vacuum: "See [vacuum](what-a-table-keeps.md#vacuum).",
+    jjq.Store.erase_replaced: "See [leftover drafts](topics.md#replacing-and-renaming).",
     jjq.Store.export_delta: "`progress` gets the rows done, an estimate of their total and the step. The table remembers "
     "`partition_by`, `metadata` and `grace_hours`. See the [guide](../guides/delta.md).",
     jjq.Topic.trim: "See [positions](topics.md#positions) and the [guide](../guides/operations.md#trim-a-topic).",

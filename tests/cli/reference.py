@@ -41,7 +41,7 @@ DETAILS = {
     "jjq topic overwrite": "guides/correcting-data.md",
     "jjq topic revert": "guides/time-travel.md#roll-back-to-undo-a-write",
     "jjq topic vacuum": "reference/tables.md#vacuum",
-    "jjq topic erase-replaced": "reference/topics.md#leftover-drafts",
+    "jjq topic erase-replaced": "reference/topics.md#replacing-and-renaming",
     "jjq topic versions": "guides/time-travel.md",
     "jjq pipe create": "guides/pipes.md",
     "jjq backup": "guides/backup.md#back-up-a-directory",

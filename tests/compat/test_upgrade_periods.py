@@ -32,7 +32,7 @@ def test_upgrade_steps_give_the_earlier_results(tmp_path):
         store.alter_topic("users", history=None)
         users.push_many([{"id": 1}, {"id": 1}])
         store.alter_topic("t", history="1 day")
-        store.delete_rows("emptied", "id = 2")
+        store.overwrite_topic("emptied", [])
         assert store.topic("emptied").read(version=1).read_all()["id"].to_pylist() == [1, 2]
 
         maintain(store, now=store.context.now_us() + DAY_US // 2)

@@ -40,7 +40,7 @@ DETAILS = {
     "jjq topic delete-rows": "guides/correcting-data.md",
     "jjq topic overwrite": "guides/correcting-data.md",
     "jjq topic revert": "guides/time-travel.md#roll-back-to-undo-a-write",
-    "jjq topic vacuum": "reference/tables.md#vacuum",
+    "jjq topic vacuum": "reference/what-a-table-keeps.md#vacuum",
     "jjq topic erase-replaced": "reference/topics.md#replacing-and-renaming",
     "jjq topic versions": "guides/time-travel.md",
     "jjq pipe create": "guides/pipes.md",

@@ -13,7 +13,7 @@ STORED_FIELDS = {
     "jjq.catalog.groups:SavedMember": """
         id instance_id client_id host session_s rebalance_s topics partitions protocols assignment progress
         handed_over""",
-    "jjq.catalog.job_list:ExportRecord": "location origin topic_id ends redacted_at version ran_at is_retired",
+    "jjq.catalog.job_list:ExportRecord": "location origin topic_id ends redacted_at version ran_at is_retired starts",
     "jjq.catalog.job_list:FailedStart": "id name target query_id start_offsets failed_at target_table_id",
     "jjq.catalog.job_list:QueryFailure": "failed_at is_refusal is_certain source_offsets",
     "jjq.catalog.job_list:QueryProgress": "finished_at source_offsets",
@@ -24,6 +24,7 @@ STORED_FIELDS = {
         max_records when_full boot_id local_retention_us local_retention_bytes key cleanup_policy sequence_by
         kafka_settings history_us comment properties replaced_history_us""",
     "jjq.engine.resuming.acceptances:_Acceptance": "last_batch given_at",
+    "jjq.engine.swaps.replaced_limits:_Usage": "topic_id topics own_bytes is_measured",
     "jjq.history.continuation:Continuation": """
         since earlier numbered_by kept starts floors highest_floors first_removed early_shifts lowest piped_floors
         earlier_removals without_rows first_id last_id originals before_rename numbered_from shifts total_shifts

@@ -304,7 +304,7 @@ def test_first_base_ends_a_later_bitmap_without_a_warning(store, small, caplog):
     assert kinds(topic) == [BitmapSnapshot]
     store.alter_topic("t", history="1 day")
     with Maintenance(store.context, stop=threading.Event()) as maintenance:
-        maintenance.move_bases(store.topic("t").row, {0: 10})
+        maintenance.move_bases(store.topic("t").row, {0: 10}, waits=True)
     topic = store.topic("t")
     assert [(snapshot.is_base, snapshot.end) for snapshot in topic.table_snapshots()] == [(True, 10)]
     assert topic.table()["id"].to_pylist() == list(range(20))

@@ -307,6 +307,9 @@ class TopicLog(DefinitionSource, Protocol):
     def trim(self, topic: TopicState, offsets: Mapping[int, int]) -> dict[int, int]:
         """See `Topic.trim`. The offsets are not beyond the ends of their partitions."""
 
+    def is_short_of_space(self) -> bool:
+        """Whether the store's disk is known to be nearly full."""
+
     def delete_backdated(self, topic: TopicState, times: Mapping[int, str]) -> None:
         """Deletes the backdated rows that are older than their partition's time but follow a newer record.
 

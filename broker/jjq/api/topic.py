@@ -69,7 +69,7 @@ from jjq.scans.reading import open_scan, resolve_and_check
 from jjq.scans.scan import Scan, check_selection
 from jjq.scans.shared_lookups import Lookup
 from jjq.scans.source import LogAccess, TableSource
-from jjq.scans.trims import explaining_refusal, plan_trim
+from jjq.scans.trims import delete_backdated, plan_trim
 from jjq.start import ReadPosition, check_order
 
 _READ_KEYWORDS = ("start", "end", *ReadOptions.__annotations__)
@@ -840,8 +840,7 @@ class Topic(HidesInternals, TableSource, PushTarget, ProcessBound):
         plan = plan_trim(self, before)
         if not plan.times:
             return self._log.trim(self, plan.offsets)
-        with explaining_refusal(self.name, plan):
-            self._log.delete_backdated(self, plan.times)
+        delete_backdated(self, plan)
         self._move_to_successor()
         return self._log.trim(self, self.resolve(plan.position))
 

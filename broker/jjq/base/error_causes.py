@@ -3,7 +3,7 @@
 import errno
 import re
 
-from jjq.errors import JjqError
+from jjq.errors import JjqError, StoreError
 
 USE_TEMPORARY = "use a temporary file in"  # the `operation` of a StoreError
 _SHORTAGE_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EMFILE, errno.ENFILE, errno.ENOMEM)
@@ -12,6 +12,11 @@ _UNREADABLE_ERRNOS = (errno.EACCES, errno.EPERM, errno.EIO, errno.ESTALE, errno.
 _SHORTAGE_MESSAGES = re.compile(
     "disk is full|No space left|out of (shared )?memory|temp_file_limit|too many (clients|connections)|connection slots"
 )
+
+
+def is_out_of_space(error: StoreError) -> bool:
+    """Returns whether a write to the store failed because it did not fit."""
+    return error.details.get("errno") == errno.ENOSPC and error.details.get("operation") != USE_TEMPORARY
 
 
 def raise_unless_damage(error: Exception) -> None:

@@ -352,6 +352,9 @@ class RemoteTopicLog(TopicLog):
         topic.refresh()  # the broker would also empty a topic that has been renamed
         self._session.connection.act("empty_topic", topic_id=self._id)
 
+    def is_short_of_space(self) -> bool:
+        return False
+
     def delete_backdated(self, topic: TopicState, times: Mapping[int, str]) -> None:
         self._session.delete_backdated(topic, times)
 

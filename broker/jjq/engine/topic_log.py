@@ -368,6 +368,10 @@ class EngineTopicLog(TopicLog):
         self._context.check_open(write=True)
         erasure.empty_table(self._context, topic)
 
+    def is_short_of_space(self) -> bool:
+        space = self._context.storage.space
+        return space is not None and space.is_short()
+
     def delete_backdated(self, topic: TopicState, times: Mapping[int, str]) -> None:
         self._context.delete_backdated(topic, times)
 

@@ -10,7 +10,8 @@ from typing import NamedTuple
 
 from jjq.base.checks import counted
 from jjq.base.clock import format_iso
-from jjq.errors import Hint, InvalidArgument, JjqError
+from jjq.base.error_causes import is_out_of_space
+from jjq.errors import Hint, InvalidArgument, JjqError, StoreError
 from jjq.model import TopicRow
 from jjq.scans.backdated import count_older_rows_by_partition, times_of
 from jjq.scans.source import TableSource
@@ -40,8 +41,41 @@ def plan_trim(topic: TableSource, before: ReadPosition) -> TrimPlan:
     return TrimPlan(offsets, {partition: times[partition] for partition in older_counts}, sum(older_counts.values()))
 
 
+def delete_backdated(topic: TableSource, plan: TrimPlan) -> None:
+    """Runs the correction that precedes a trim.
+
+    On a full disk, the other records go first. The correction needs room, and its replaced topic would keep theirs.
+    """
+    if not topic._log.is_short_of_space():
+        try:
+            with _explaining_refusal(topic.name, plan):
+                topic._log.delete_backdated(topic, plan.times)
+        except StoreError as error:
+            if not is_out_of_space(error):
+                raise
+        else:
+            return
+    topic._log.trim(topic, plan.offsets)
+    with _explaining_rest(topic.name, plan):
+        topic._log.delete_backdated(topic, plan.times)
+
+
 @contextlib.contextmanager
-def explaining_refusal(name: str, plan: TrimPlan) -> Iterator[None]:
+def _explaining_rest(name: str, plan: TrimPlan) -> Iterator[None]:
+    try:
+        yield
+    except JjqError as error:
+        if error.outcome is not None:
+            raise
+        raise type(error)(
+            f"topic {name!r} was trimmed, except for {counted(plan.backdated_count, 'row')} after newer records; repeat "
+            f"the trim when this is resolved: {error.message}",
+            **{key: value for key, value in error.details.items() if key != "hint"},
+        ) from error
+
+
+@contextlib.contextmanager
+def _explaining_refusal(name: str, plan: TrimPlan) -> Iterator[None]:
     """Adds to an error of the block why the trim needed a correction, and how to trim without one."""
     try:
         yield

@@ -2,15 +2,12 @@
 
 import contextlib
 import enum
-import errno
 import threading
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from typing import NamedTuple, Protocol
 
-from jjq.base.error_causes import USE_TEMPORARY
 from jjq.catalog.rows import Driver
-from jjq.errors import StoreError
 
 # Frees space until the given test passes, nothing more can be freed, or the event is set.
 # Obsolete files are removed even if the event is already set.
@@ -45,11 +42,6 @@ def writing_for(purpose: WritePurpose) -> Iterator[None]:
 def writing_for_pipe() -> contextlib.AbstractContextManager[None]:
     """Let a pipe's writes use some of the space that producers leave free."""
     return writing_for(WritePurpose.PIPE)
-
-
-def is_out_of_space(error: StoreError) -> bool:
-    """Return whether a write to the store failed because it did not fit."""
-    return error.details.get("errno") == errno.ENOSPC and error.details.get("operation") != USE_TEMPORARY
 
 
 class Space(Protocol):

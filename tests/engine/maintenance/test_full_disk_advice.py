@@ -3,6 +3,7 @@
 import errno
 import itertools
 import time
+from datetime import UTC, datetime
 
 import pytest
 
@@ -131,6 +132,23 @@ def test_trim_without_room_for_one_copy_names_an_offset_that_works(store):
     assert topic.offsets()[0].start == 0
     segment_end = refused.value.details["segment_end"]
     assert topic.trim(segment_end) == {0: segment_end}
+    assert_has_room(store)
+
+
+@pytest.mark.slow
+def test_trim_to_a_time_makes_room_before_it_deletes_backdated_rows(store):
+    topic = store.create_topic("t", schema={"n": int, "data": bytes}, segment_bytes=SEGMENT_BYTES, compression=None)
+    topic.push_many([{"n": number, "data": CHUNK} for number in range(-50, 0)])
+    cutoff = datetime.now(UTC)
+    topic.push({"n": 0, "data": CHUNK})
+    old_row = topic.read(where="n = -1", metadata=["_timestamp"]).read_all()
+    topic = store.overwrite_topic("t", old_row, "n = -1")
+    store.erase_replaced("t")
+    count = fill(lambda number: topic.push({"n": number + 1, "data": CHUNK}))
+
+    topic.trim(cutoff)
+
+    assert topic.read(columns=["n"]).read_all()["n"].to_pylist() == list(range(count + 1))
     assert_has_room(store)
 
 

@@ -6,6 +6,7 @@ from functools import partial
 
 import pyarrow as pa
 
+from jjq.base.error_causes import is_out_of_space
 from jjq.catalog.retention import RetentionFloor
 from jjq.catalog.rows import Statements
 from jjq.columns import compute as pc
@@ -23,7 +24,7 @@ from jjq.storage.bucket import cold
 from jjq.storage.context import Context
 from jjq.storage.contracts import OffsetRange
 from jjq.storage.reader import LOST
-from jjq.storage.space import Space, is_out_of_space
+from jjq.storage.space import Space
 from jjq.storage.upkeep import ExpiredSegments, Housekeeping, MaintenanceRun
 
 _SMALL_BASE_BYTES = 64 << 10  # copies of such a base cost less to store than to upload

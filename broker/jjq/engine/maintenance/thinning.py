@@ -22,6 +22,7 @@ from typing import NamedTuple
 import pyarrow as pa
 
 from jjq.api.topic import Topic
+from jjq.base.error_causes import is_out_of_space
 from jjq.catalog.garbage import segment_keys
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED
@@ -35,7 +36,6 @@ from jjq.storage.bucket.reader import ColdReader
 from jjq.storage.context import Context
 from jjq.storage.reader import LOST
 from jjq.storage.rewriter import SegmentWriter
-from jjq.storage.space import is_out_of_space
 from jjq.storage.upkeep import Batches
 
 _MAX_CURRENT_SHARE = 0.9  # a segment with more of its records current is not worth rewriting

@@ -8,6 +8,7 @@ import contextlib
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
+from jjq.base.error_causes import is_out_of_space
 from jjq.config import GRACE_US
 from jjq.errors import JjqError, StoreError
 from jjq.model import Segment, TopicRow
@@ -18,7 +19,7 @@ from jjq.storage.contracts import OffsetRange
 from jjq.storage.coordinator import wait_for_lock
 from jjq.storage.reader import LOST
 from jjq.storage.rewriter import SegmentWriter
-from jjq.storage.space import Space, is_out_of_space
+from jjq.storage.space import Space
 from jjq.storage.upkeep import Batches, MaintenanceRun
 
 WAIT_S = 20.0  # for maintenance; Kafka's clients allow a request 30 s

@@ -36,7 +36,8 @@ def run_command(store, command):
     program, *arguments = shlex.split(command)
     assert program == "jjq"
     confirmation = ["--yes"] if arguments[0] == "topic" else []
-    return main([*arguments, *confirmation, "--store", str(store.path)])
+    words = arguments[: 1 + len(confirmation)]
+    return main([*words, *confirmation, "--store", str(store.path), *arguments[len(words) :]])
 
 
 @pytest.mark.slow
@@ -125,6 +126,29 @@ def test_export_does_not_block_but_is_outdated_until_its_next_run(store, tmp_pat
     store.vacuum("t", 0)
     (job,) = store.stats()["jobs"]
     assert (job["outdated"], job["lag"]) == (False, 0)
+
+
+@pytest.mark.parametrize("change", ["correction", "overwrite"])
+def test_table_of_a_deleted_pipe_stays_a_copy_after_it_is_changed_and_vacuumed(store, change):
+    store.create_topic("raw", sync="none").push_many([b'{"id": 1}', b'{"id": 2}', b'{"id": 3}', b'{"id": 4}'])
+    store.delete_rows("raw", "_offset = 3")
+    store.create_pipe("raw", "-table", name="pipe")
+    store.run_pipes()
+    store.delete_pipe("pipe")
+    for number in (2, 3):
+        if change == "correction":
+            store.delete_rows("-table", f"id = {number}")
+        else:
+            store.overwrite_topic("-table", store.topic("-table").read(where=f"id != {number}").read_all())
+        store.vacuum("-table", 0)
+    store.overwrite_topic("raw", [])
+
+    copy = store.vacuum("raw", 0).copies[0]
+
+    assert (copy["topic"], copy["kind"]) == ("-table", "table")
+    for command in (copy["delete_command"].replace("CONDITION", "true"), copy["command"]):
+        assert run_command(store, command) == 0
+    assert store.topic("-table").count() == 0
 
 
 def test_negative_vacuum_hours_of_an_export_are_refused(store, tmp_path):

@@ -26,6 +26,7 @@ class Flows:
         self._catalog = context.catalog
         self._tables = TopicListing(context)
         self._names = context.catalog.topic_names_by_id()
+        self._names_by_earlier_id: dict[str, str | None] = {}
 
     def of_consumers(self) -> list[Flow]:
         """Returns the flows of pipes and channels."""
@@ -35,18 +36,33 @@ class Flows:
         for settings in (pipe.settings for pipe in pipes.all()):
             flows.append(Flow(settings.source, settings.target, "table"))
             flows.append(Flow(settings.source, str(settings.dead_letter), "dead_letters"))
-        # A deleted pipe leaves its progress under the key "SOURCE_ID TARGET_ID".
-        for source, _, target in (key.partition(" ") for key in pipes.progress()):
-            if source in names and target in names:
-                flows.append(Flow(names[source], names[target], "table"))
-                # Release 0.7.0 did not record where dead letters came from, so assume the default name.
-                flows.append(Flow(names[source], f"{names[target]}.dead", "dead_letters"))
+        for source, target in self._routes_of_deleted_pipes(pipes):
+            flows.append(Flow(source, target, "table"))
+            # Release 0.7.0 did not record where dead letters came from, so assume the default name.
+            flows.append(Flow(source, f"{target}.dead", "dead_letters"))
         for key, value in self._catalog.driver.rows("letter_sources"):
             _, source, dead_letter_id = key.split()
             if dead_letter_id in names:
                 source_name = names.get(source, value.split()[0])  # a correction may have replaced the source
                 flows.append(Flow(visible_name(source_name), visible_name(names[dead_letter_id]), "dead_letters"))
         return flows
+
+    def _routes_of_deleted_pipes(self, pipes: PipeCatalog) -> list[tuple[str, str]]:
+        """Returns the current names of their sources and targets, which may have been corrected or replaced since."""
+        routes = []
+        # A deleted pipe leaves its progress under "SOURCE_ID TARGET_ID", which a replacement inherits with a ">".
+        for source_id, _, target_id in (key.replace(">", " ").partition(" ") for key in pipes.progress()):
+            if target_id and (target := self._find_name(target_id)) and (source := self._find_name(source_id)):
+                routes.append((source, target))
+        return routes
+
+    def _find_name(self, topic_id: str) -> str | None:
+        """Returns the name of the table that has had a topic, even if that topic was erased."""
+        if topic_id not in self._names_by_earlier_id:
+            tables = self._tables
+            rows = (tables.find_current(topic_id, row.name) for row in tables.visible_topics())
+            self._names_by_earlier_id[topic_id] = next((row.name for row in rows if row is not None), None)
+        return self._names_by_earlier_id[topic_id]
 
     def of_queries(self) -> list[Flow]:
         """Returns the flows from each Spark query's sources to its targets, and from both to its dead-letter topic."""

@@ -34,9 +34,9 @@ def _topic_copy(topic: str, kind: str, hours: float | None) -> VacuumCopy:
         "topic": topic,
         "kind": kind,
         "location": None,
-        "command": shlex.join(["jjq", "topic", "vacuum", topic, *period]),
+        "command": _command(["topic", "vacuum"], [topic], period),
         # The store cannot know whether a job applies the deletes that it reads.
-        "delete_command": shlex.join(["jjq", "topic", "delete-rows", topic, "--where", "CONDITION"]),
+        "delete_command": _command(["topic", "delete-rows"], [topic], ["--where", "CONDITION"]),
     }
 
 
@@ -46,9 +46,15 @@ def _export_copy(topic: str, location: str, hours: float | None) -> VacuumCopy:
         "topic": topic,
         "kind": "delta_export",
         "location": location,
-        "command": shlex.join(["jjq", "export", topic, location, "--format", "delta", *period]),
+        "command": _command(["export"], [topic, location], ["--format", "delta", *period]),
         "delete_command": None,
     }
+
+
+def _command(words: list[str], arguments: list[str], options: list[str]) -> str:
+    if any(argument.startswith("-") for argument in arguments):  # it would be taken for an option
+        return shlex.join(["jjq", *words, *options, "--", *arguments])
+    return shlex.join(["jjq", *words, *arguments, *options])
 
 
 def _hidden_copy(kind: str) -> VacuumCopy:

@@ -221,6 +221,25 @@ def test_vacuum_waits_for_a_subscriber_that_moves(store, monkeypatch):
         assert refusing_readers(store) == []
 
 
+@pytest.mark.embedded
+def test_vacuum_waits_for_a_worker_that_has_jobs_in_flight(store, monkeypatch):
+    store.create_topic("t", schema={"id": int}, key="id", sync="none")
+    push(store, 1, 1)
+    monkeypatch.setattr(vacuum_readers, "READER_WAIT_S", 30.0)
+    monkeypatch.setattr(vacuum_readers, "FIRST_MOVE_S", 0.0)
+    with store.channel("t", "work", create=True, start="earliest") as channel:
+        deliveries = channel.receive(2)
+        check_readers = vacuum_readers.check_readers
+
+        def finish_and_check(*arguments):
+            while deliveries:
+                deliveries.pop().ack()
+            return check_readers(*arguments)
+
+        monkeypatch.setattr(vacuum_readers, "check_readers", finish_and_check)
+        assert refusing_readers(store) == []
+
+
 @pytest.mark.slow
 @pytest.mark.embedded
 @pytest.mark.parametrize("start", ["query"], indirect=True)

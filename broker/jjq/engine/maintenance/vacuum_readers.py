@@ -21,7 +21,7 @@ class ReaderWait:
     """One vacuum's wait for its readers. The caller must hold no claim, because maintenance would wait too.
 
     Streams, groups and pipes commit at intervals, so they are active unless the store knows that they have stopped. Any
-    other consumer is active once it has moved.
+    other consumer is active once it has moved, and a channel also while a worker has its jobs.
     """
 
     def __init__(self, context: Context, *, force: bool) -> None:
@@ -63,9 +63,18 @@ class ReaderWait:
             return pipe is not None and pipe.state == "running"
         if reader.kind == "group" and self._context.catalog.groups.state(reader.name).membership is not None:
             return True
+        if reader.kind == "channel" and self._has_jobs_in_flight(reader):
+            return True
         positions = reader.sources[0].positions
         has_moved = self._first_positions.setdefault((reader.kind, reader.name), positions) != positions
         return has_moved or waited_s < FIRST_MOVE_S
+
+    def _has_jobs_in_flight(self, channel: Reader) -> bool:
+        context = self._context
+        rows = context.catalog.driver.rows(
+            "first_held_jobs", topic_id=channel.sources[0].topic_id, now=context.now_us()
+        )
+        return any(name == channel.name and is_in_flight for name, _, _, is_in_flight in rows)
 
 
 def _find_pipe(context: Context, name: str) -> PipeRow | None:

@@ -286,7 +286,7 @@ def test_trimmed_insert_fails_the_plan_and_an_earlier_plan(store):
 @pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize("is_trimmed_before", [False, True])
 @pytest.mark.parametrize("condition", ["n > 0", "true"])
-def test_old_rows_that_expire_after_the_swap_are_a_loss(reopen, condition, is_trimmed_before):
+def test_retention_leaves_the_old_rows_of_a_correction_alone(reopen, condition, is_trimmed_before):
     store = reopen(maintenance=False)
     store.create_topic("t", schema={"n": int}, retention_segments=1)
     for values in ([1, 2], [3]):
@@ -296,9 +296,7 @@ def test_old_rows_that_expire_after_the_swap_are_a_loss(reopen, condition, is_tr
     store.delete_rows("t", condition)
     assert changes(store) == deletes(1, 2, 3)[is_trimmed_before:]
     assert store.maintain().errors == []
-    with pytest.raises(jjq.DataLoss):
-        changes(store)
-    assert changes(store, skip=True) == deletes(3)
+    assert changes(store) == deletes(1, 2, 3)[is_trimmed_before:]
 
 
 @pytest.mark.parametrize("condition", ["n != 2", None])

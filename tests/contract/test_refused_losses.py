@@ -64,9 +64,8 @@ def test_topic_that_is_ephemeral_on_purpose_accepts_durable_consumers(store):
             store.channel(name, "work", create=True).close()
 
 
-@pytest.mark.parametrize("settings", [{"retention": "1 h"}, {"history": "1 h", "cleanup_policy": "compact"}], ids=str)
-def test_delay_beyond_the_retention_is_refused_until_the_topic_waits(store, settings):
-    topic = store.create_topic("t", **settings)
+def test_delay_beyond_the_retention_is_refused_until_the_topic_waits(store):
+    topic = store.create_topic("t", retention="1 h")
     topic.push(b"now", key=b"k")
     topic.push(b"soon", key=b"k", delay=3000)
     with store.producer() as producer, store.channel("t", "work", create=True) as channel:

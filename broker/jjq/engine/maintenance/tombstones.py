@@ -1,8 +1,8 @@
 """Decides how long a base keeps deletes.
 
-A delete stays for Kafka's `delete.retention.ms`. If a subscriber or channel has yet to finish it, it stays for at least
-a week, but not for ever, because an abandoned consumer must not prevent the erasure of a key. The base's file records
-the last delete that it has lost, so a consumer that returns after that is told; see `engine/bases.py`.
+A delete stays, without its values, for Kafka's `delete.retention.ms`. If a subscriber or channel has yet to finish it,
+it stays for at least a week, but not for ever, because an abandoned consumer must not prevent the erasure of a key. The
+base's file records the last delete that it has lost, so a consumer that returns after that is told; see `engine/bases.py`.
 
 A consumer may be given a value just before the base moves past its delete. Both periods therefore count from that
 move, and not from the append. One catalog entry has the times. If it is lost, they start again.
@@ -22,6 +22,10 @@ from jjq.catalog.meta_keys import Meta
 from jjq.catalog.retention import floors
 from jjq.columns import compute as pc
 from jjq.columns.buffers import numbers_of
+from jjq.columns.declared_key import DELETED
+from jjq.columns.deferral import defer, deferred_rows
+from jjq.columns.headers import headers_array
+from jjq.columns.schema import RAW_SCHEMA
 from jjq.config import DAY_US
 from jjq.engine.bases import read_base_range, read_base_rows, without_hashed_deletes
 from jjq.engine.topic_log import open_topic
@@ -169,7 +173,7 @@ def find_erasable_deletes(context: Context, row: TopicRow, cutoff: int) -> dict[
 class DeleteEraser:
     """Erases the expired deletes among the rows of a new base, and finds the offset after the last of them.
 
-    `complete_from` is the offset from which those rows include every delete.
+    The deletes that stay lose their values. `complete_from` is the offset from which the rows include every delete.
     """
 
     def __init__(self, topic: Topic, erase: Callable[[pa.RecordBatch], pa.RecordBatch], complete_from: int) -> None:
@@ -186,13 +190,37 @@ class DeleteEraser:
             remaining_rows = self._erase(expired_rows)
             if remaining_rows is not expired_rows:
                 self._record_erased(expired_rows, remaining_rows)
-            yield from filter(len, (remaining_rows, later_rows))
+            for retained_rows in filter(len, (remaining_rows, later_rows)):
+                yield _strip_deletes(self._topic, retained_rows)
 
     def _record_erased(self, rows: pa.RecordBatch, remaining_rows: pa.RecordBatch) -> None:
         remaining_offsets = without_hashed_deletes(self._topic, remaining_rows)["_offset"]
         erased_offsets = rows["_offset"].filter(pc.invert(pc.is_in(rows["_offset"], remaining_offsets)))
         if len(erased_offsets):
             self._complete_from = max(self._complete_from, erased_offsets[-1].as_py() + 1)
+
+
+def _strip_deletes(topic: Topic, rows: pa.RecordBatch) -> pa.RecordBatch:
+    """Leaves each delete only its key, sequence, timestamp and offset, and any time until which channels hold it back.
+
+    A large object goes with the header that refers to it.
+    """
+    if not topic.key and topic.schema is not None:
+        return rows
+    is_delete = rows[DELETED] if topic.key else rows[RAW_SCHEMA.names[0]].is_null()
+    if not is_delete.true_count:
+        return rows
+    live_indexes = pc.if_else(is_delete.fill_null(False), pa.scalar(None, pa.int64()), pa.arange(0, len(rows)))
+    retained_names = {"_timestamp", "_offset", "_key", DELETED, topic.config.sequence_by, *(topic.key or ())}
+    columns = {
+        name: column if name in retained_names else column.take(live_indexes)
+        for name, column in zip(rows.schema.names, rows.columns, strict=True)
+    }
+    due_times = {row: due_at for row, due_at in deferred_rows(rows["_headers"]).items() if is_delete[row].as_py()}
+    if due_times:
+        delays = headers_array([defer(None, due_times[row]) if row in due_times else None for row in range(len(rows))])
+        columns["_headers"] = pc.if_else(delays.is_valid(), delays, columns["_headers"])
+    return pa.RecordBatch.from_arrays(list(columns.values()), schema=rows.schema)
 
 
 def _split_at_offset(rows: pa.RecordBatch, offset: int) -> tuple[pa.RecordBatch, pa.RecordBatch]:

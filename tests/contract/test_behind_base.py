@@ -181,3 +181,20 @@ def test_channel_gets_rows_that_are_further_apart_than_a_lease(store):
     channel.release_many(deliveries)
     assert [record.offset for record in drain(channel, 2)] == [*offsets, 12_001]
     assert channel.counts().acked == 7
+
+
+@pytest.mark.parametrize("max_attempts", [1, 5], ids=["exhausted", "redelivered"])
+@pytest.mark.parametrize(("change", "expected", "lost"), [("a", "a", 0), ("-a", "", 2)], ids=["replaced", "erased"])
+def test_unfinished_job_is_lost_only_if_a_delete_was_erased(store, monkeypatch, max_attempts, change, expected, lost):
+    topic = create(store)
+    channel = store.channel("t", "c", create=True, max_attempts=max_attempts)
+    push(topic, "a")
+    (delivery,) = channel.receive(1, 0)
+    push(topic, change)
+    pass_history(store)
+    expire_unread_deletes(store, monkeypatch)
+    delivery.requeue()
+    assert words(drain(channel) + drain(channel)) == expected
+    counts = channel.counts()
+    assert (counts.depth, counts.in_flight, counts.dead) == (0, 0, 0)
+    assert (counts.acked, counts.lost) == (len(expected), lost)

@@ -44,10 +44,10 @@ class ChannelRequest:
 
 @dataclass(eq=False)
 class FinishRequest(ChannelRequest):
-    """Finishes records and adds them to a counter. `late_bitmaps` gets those no longer leased to the consumer."""
+    """Finishes records and adds them to any counter. `late_bitmaps` gets those no longer leased to the consumer."""
 
     bitmaps: Sequence[LeaseBitmap]
-    counter: str = "acked"
+    counter: str | None = "acked"
     late_bitmaps: list[LeaseBitmap] = field(init=False)
 
 
@@ -96,9 +96,9 @@ class ChannelRequests:
         if unserved_requests := [request for request in requests if not request.is_served]:
             self._commit(unserved_requests, may_wait=True)
 
-    def finish_as_lost(self, channel: ChannelState, bitmaps: Sequence[LeaseBitmap], now: int) -> None:
+    def finish_removed(self, channel: ChannelState, bitmaps: Sequence[LeaseBitmap], now: int, *, is_loss: bool) -> None:
         """Finishes records that can no longer be read."""
-        self.serve(request := FinishRequest(channel, now, bitmaps, "lost"))
+        self.serve(request := FinishRequest(channel, now, bitmaps, "lost" if is_loss else None))
         request.check()
 
     def try_serve(self, requests: Sequence[ChannelRequest]) -> None:

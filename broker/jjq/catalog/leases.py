@@ -175,8 +175,8 @@ class LeaseChanges:
         self._woken_keys: list[dict[str, int]] = []
         self._partitions: dict[int, dict[str, Any]] = {}
 
-    def count(self, partition: int, counter: str, records: int) -> None:
-        if records:
+    def count(self, partition: int, counter: str | None, records: int) -> None:
+        if records and counter is not None:
             self._partition_update(partition)[counter] += records
 
     def fetch_to(self, partition: int, offset: int) -> None:

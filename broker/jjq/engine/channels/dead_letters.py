@@ -16,7 +16,7 @@ from jjq.access.stage import CommitRequest
 from jjq.api.topic import Topic
 from jjq.base.checks import counted
 from jjq.catalog.channels import ChannelState
-from jjq.catalog.leases import Lease, LeaseBitmap
+from jjq.catalog.leases import Lease
 from jjq.catalog.objects import copy_references
 from jjq.catalog.rows import Positions, Statements, topic_row
 from jjq.columns.casting import conform
@@ -27,6 +27,7 @@ from jjq.engine.channels import dead_letter_topics
 from jjq.engine.channels.dead_letter_topics import EARLIER_TOPICS, PREFIX
 from jjq.engine.channels.lookahead import rows_at
 from jjq.engine.channels.open_channels import open_channels
+from jjq.engine.channels.removed_records import finish_removed
 from jjq.engine.write import staging
 from jjq.errors import InvalidArgument, RecordTooLarge, SchemaMismatch
 from jjq.model import ChannelRow, TopicRow, is_id
@@ -53,21 +54,20 @@ def _bury_once(
     tables: list[pa.Table] = []
     headers: list[HeaderPairs] = []
     intact_leases: list[Lease] = []
-    lost_bitmaps: list[LeaseBitmap] = []
+    removed_by_partition: dict[int, dict[int, Lease]] = {}
     for lease, rows in zip(
         leases, rows_at(topic, ((lease.partition, lease.offsets()) for lease in leases)), strict=True
     ):
         batches = list(rows)
         missing_offsets = set(lease.offsets()).difference(*(batch.column("_offset").to_pylist() for batch in batches))
         if missing_offsets:
-            bits = sum(1 << (offset - lease.start) for offset in missing_offsets)
-            lost_bitmaps.append(LeaseBitmap(lease.id, lease.attempts, lease.partition, lease.start, bits))
+            removed_by_partition.setdefault(lease.partition, {}).update(dict.fromkeys(missing_offsets, lease))
             continue  # the rest of the lease is immediately due again
         intact_leases.append(lease)
         tables += [pa.Table.from_batches([batch]) for batch in batches]
         headers += [*_dead_letter_headers(batch, replace(channel, topic_id=topic.id), lease) for batch in batches]
-    if lost_bitmaps:
-        open_channels(context.catalog.driver).requests.finish_as_lost(state, lost_bitmaps, now)
+    for partition, leases_by_offset in removed_by_partition.items():
+        finish_removed(topic, open_channels(context.catalog.driver).requests, state, partition, leases_by_offset, now)
     if intact_leases:
         table = pa.concat_tables([conform(rows, tables[-1].schema) for rows in tables])  # the last schema is the newest
         channel = state.row()  # another process may have chosen another topic

@@ -13,6 +13,7 @@ from jjq.catalog.leases import Grant, Lease, LeaseBitmap, Offer, RecordAddress
 from jjq.columns.records import bytes_of, to_records
 from jjq.engine.channels.live_offers import LiveOffer, live_offer
 from jjq.engine.channels.lookahead import Lookahead, rows_at
+from jjq.engine.channels.removed_records import finish_removed
 from jjq.engine.read import PartitionRead, ReadLoss, read
 from jjq.engine.redaction_state import RedactionWatch
 from jjq.engine.topic_log import context_of, log_reader
@@ -360,17 +361,14 @@ class ChannelReader:
         return redeliveries
 
     def _reread(self, partition: int, leases_by_offset: dict[int, Lease], now: int) -> list[tuple[Record, Lease]]:
-        """Reads the leased offsets and removes them from `leases_by_offset`. Missing records are counted as lost."""
+        """Reads the leased offsets and removes them from `leases_by_offset`. Missing records are finished."""
         redeliveries = [
             (record, leases_by_offset.pop(record.offset)) for record in self._read(partition, sorted(leases_by_offset))
         ]
         if leases_by_offset:
-            bitmaps: dict[int, LeaseBitmap] = {}
-            for offset, lease in leases_by_offset.items():
-                bitmap = bitmaps.setdefault(lease.id, LeaseBitmap(lease.id, lease.attempts, partition, lease.start, 0))
-                bitmap.bits |= 1 << (offset - lease.start)
-            self._requests.finish_as_lost(self._state, list(bitmaps.values()), now)
-            self._warn_of_loss(partition, len(leases_by_offset))
+            lost_count = finish_removed(self._topic, self._requests, self._state, partition, leases_by_offset, now)
+            if lost_count:
+                self._warn_of_loss(partition, lost_count)
         return redeliveries
 
 

@@ -56,6 +56,7 @@ class Meta(enum.Enum):
     SWITCHES = "follows {}", SUBSCRIBER, KEEP, KEEP, KEEP
     SEEKS = "seeks {}", SUBSCRIBER, DROP, DROP, KEEP  # it fences only open handles
     RELEASED = "released {}", TABLE, KEEP, KEEP, KEEP  # see catalog/released_names.py
+    THINNED = "thinned", STORE, KEEP, KEEP, KEEP  # see engine/maintenance/thinning.py
     # These hold offsets, which a repair may reuse.
     ASLEEP = "asleep:{}", SUBSCRIBER, KEEP, DROP, KEEP
     STREAM_STATE = "stream state {}", SUBSCRIBER, KEEP, DROP, KEEP

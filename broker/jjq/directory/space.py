@@ -75,6 +75,14 @@ class DiskSpace:
     def is_exhausted(self) -> bool:
         return any(room.for_records <= 0 for room in self._measure_disks())
 
+    def is_full(self, directory: Path) -> bool:
+        room = reserve.measure(directory)
+        return room.for_records < room.margin
+
+    def room_for_rewrite(self, directory: Path) -> int:
+        room = reserve.measure(directory)
+        return room.free - int(room.margin * WritePurpose.REWRITE.value)
+
     def remove_obsolete(self) -> None:
         stop = threading.Event()
         stop.set()

@@ -33,8 +33,8 @@ class Thinning(NamedTuple):
         if table_end < segment.end + self.distance and not only_timestamps:
             raise StoreError(
                 f"{location}: offsets {segment.base} to {segment.end - 1} are being merged into a base on a full disk, "
-                "and only the current table can be read from them; run `jjq maintain` while the topic has its history, "
-                "and free more space if that fails",
+                "and only the current table can be read from them; run `jjq maintain`, and if that lacks space, free "
+                "more and run it again",
                 operation="read",
                 path=location,
             )

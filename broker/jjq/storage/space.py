@@ -5,6 +5,7 @@ import enum
 import threading
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
+from pathlib import Path
 from typing import NamedTuple, Protocol
 
 from jjq.catalog.rows import Driver
@@ -63,6 +64,12 @@ class Space(Protocol):
 
     def is_exhausted(self) -> bool:
         """Whether a disk has so little room that new records are refused."""
+
+    def is_full(self, directory: Path) -> bool:
+        """Whether a directory's disk refuses large writes, which are those of the size of its margin."""
+
+    def room_for_rewrite(self, directory: Path) -> int:
+        """The bytes that a file which replaces others may take in a directory."""
 
 
 class Usage(NamedTuple):

@@ -10,6 +10,7 @@ import pytest
 
 import jjq
 from jjq.directory import layout
+from jjq.engine.maintenance import thinning
 from jjq.engine.maintenance.snapshots import SnapshotMaintenance
 from tests.support.crashes import dies
 from tests.support.small_disks import memory_disk
@@ -115,6 +116,75 @@ def test_interrupted_recovery_gives_the_current_table_and_no_placeholder(memory_
         assert numbers == table["n"].to_pylist()
 
 
+def load_table(store, rows, updated_ids, **settings):
+    """Loads `rows` rows, and updates some of them, until the disk is full."""
+    topic = store.create_topic(
+        "t", schema={"id": int, "data": bytes}, key="id", sync="none", segment_bytes=600_000, **settings
+    )
+    pushed = 0
+    with contextlib.suppress(jjq.StoreError):
+        for ids in itertools.batched(itertools.chain(range(rows), updated_ids), 10, strict=False):
+            topic.push_table(pa.table({"id": ids, "data": noise(len(ids), ROW_BYTES, pushed)}))
+            pushed += len(ids)
+    return topic, pushed
+
+
+@pytest.mark.parametrize("call", ["maintain", "vacuum"])
+@pytest.mark.parametrize(
+    ("rows", "updates"), [(550, 450), (950, 1000)], ids=["writes still work", "base cannot fit afterwards"]
+)
+def test_log_stays_readable_if_thinning_is_needless_or_futile(memory_disk, call, rows, updates):
+    with jjq.open(memory_disk / "store", maintenance=False) as store:
+        topic, pushed = load_table(store, rows, (number % 60 for number in range(updates)))
+        assert (pushed == rows + updates) == (rows == 550)
+        if call == "vacuum":
+            with pytest.raises(jjq.StoreError):
+                store.vacuum("t", 0)
+        else:
+            store.alter_topic("t", history="1 ms")
+            assert len(store.maintain().errors) == 1
+        assert len(topic.read().read_all()) == pushed
+
+
+def test_estimate_allows_for_current_rows_that_are_larger_than_the_replaced_ones(memory_disk):
+    with jjq.open(memory_disk / "store", maintenance=False) as store:
+        topic = store.create_topic("t", schema={"id": int, "data": bytes}, key="id", sync="none", segment_bytes=600_000)
+        with contextlib.suppress(jjq.StoreError):
+            for first in itertools.count(1, 10):
+                data = pa.table({"id": range(first, first + 10), "data": noise(10, ROW_BYTES, first)})
+                topic.push_many([*data.to_pylist(), *[{"id": 0, "data": b""}] * 90])
+        store.alter_topic("t", history="1 ms")
+        store.maintain()
+        assert topic.offsets()[0].start == 0
+        assert len(topic.read().read_all()) == topic.offsets()[0].end
+
+
+@pytest.mark.parametrize(
+    "settings", [{"history": None}, {"history": "30 days"}, {"retention_waits": True}], ids=["none", "longer", "waits"]
+)
+def test_maintenance_finishes_a_thinned_partition_whatever_the_settings(memory_disk, monkeypatch, settings):
+    thin = thinning.thin
+
+    def stop_after_thinning(*arguments):
+        thin(*arguments)
+        raise KeyboardInterrupt
+
+    with jjq.open(memory_disk / "store", maintenance=False) as store:
+        topic, _ = load_table(store, 500, itertools.cycle(range(60)))
+        table = topic.table()
+        store.create_subscriber("t", "s").close()
+        store.alter_topic("t", history="1 ms")
+        with monkeypatch.context() as patch:
+            patch.setattr(thinning, "thin", stop_after_thinning)
+            with pytest.raises(KeyboardInterrupt):
+                store.maintain()
+        store.alter_topic("t", **settings)
+    with jjq.open(memory_disk / "store", maintenance=False) as store:
+        assert_recovers(store, table)
+        ids = [record.value["id"] for record in iter(store.subscriber("s").pop, None)]
+        assert ids == table["id"].to_pylist()
+
+
 @pytest.mark.crash
 @pytest.mark.parametrize(
     "step", [135, *(pytest.param(step, marks=pytest.mark.exhaustive) for step in range(20, 260, 17))]
@@ -124,6 +194,7 @@ def test_recovery_continues_after_a_kill(memory_disk, step):
     with jjq.open(path, maintenance=False) as store:
         table = fill_table(store, 1 / 3, "random")
         store.alter_topic("t", history="1 ms")
+    (memory_disk / "filler").write_bytes(bytes(700_000))  # closing the catalog has left room for writes
 
     def maintain():
         with jjq.open(path, maintenance=False) as store:

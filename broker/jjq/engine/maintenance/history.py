@@ -49,6 +49,7 @@ class HistoryMaintenance:
         self._report = run.report
         self._snapshots = snapshots
         self._tombstones = Tombstones(context)
+        self._thinned = thinning.ThinnedPartitions(context)
         self._vacuum_waits: dict[str, bool] = {}  # by ID, for the topics whose bases move regardless of their settings
 
     def find_due_topics(
@@ -56,7 +57,8 @@ class HistoryMaintenance:
     ) -> Iterator[tuple[TopicRow, list[ExpiredSegments], Mapping[tuple[str, int], RetentionFloor]]]:
         """Returns each topic with segments older than its `history`, those segments, and the retention floors.
 
-        A floor is the position of the slowest consumer that a partition's retention waits for.
+        A floor is the position of the slowest consumer that a partition's retention waits for. A topic with thinned
+        segments is always due.
         """
         configs = {topic.id: (topic, topic.settings) for topic in topics}
         history_limits = [
@@ -67,6 +69,10 @@ class HistoryMaintenance:
         expired_by_topic: dict[str, list[ExpiredSegments]] = {}
         for expired_range in self._housekeeping.find_expired(history_limits):
             expired_by_topic.setdefault(expired_range.topic_id, []).append(expired_range)
+        if topics_with_bases := [topic for topic in topics if topic.has_bases]:
+            self._thinned.forget_finished()
+            for topic in filter(self._thinned.end_offsets, topics_with_bases):
+                expired_by_topic.setdefault(topic.id, [])
         floors = self._catalog.history.floors(
             {topic_id: configs[topic_id][1].retention_waits for topic_id in expired_by_topic}
         )
@@ -78,9 +84,13 @@ class HistoryMaintenance:
         expired_ranges: Sequence[ExpiredSegments],
         floors: Mapping[tuple[str, int], RetentionFloor],
     ) -> None:
-        """Replaces expired segments with new base snapshots, as far as the awaited consumers in `floors` have read."""
+        """Replaces expired segments with new base snapshots, as far as the awaited consumers in `floors` have read.
+
+        Thinned segments are always replaced.
+        """
         config = topic.settings
-        ranges = []
+        thinned_ends = self._thinned.end_offsets(topic)
+        drop_ends = dict(thinned_ends)
         for expired_range in expired_ranges:
             floor = floors.get((topic.id, expired_range.partition))
             if floor is not None and floor.offset < expired_range.end:
@@ -89,7 +99,8 @@ class HistoryMaintenance:
                     f"which is at offset {floor.offset}"
                 )
             drop_end = expired_range.end if floor is None else min(expired_range.end, floor.offset)
-            ranges.append(OffsetRange(expired_range.partition, 0, drop_end))
+            drop_ends[expired_range.partition] = max(drop_end, thinned_ends.get(expired_range.partition, 0))
+        ranges = [OffsetRange(partition, 0, drop_end) for partition, drop_end in sorted(drop_ends.items())]
         base_snapshots = {snapshot.partition: snapshot for snapshot in self._catalog.snapshots.base_snapshots(topic.id)}
         parts = []
         start_offsets = {}
@@ -97,10 +108,16 @@ class HistoryMaintenance:
             ranges, self._context.reader(topic.id, topic.name).source.cover(ranges), strict=True
         ):
             base_snapshot = base_snapshots.get(drop_range.partition)
-            end = max((segment.end for segment in segments if segment.end <= drop_range.end), default=offsets.start)
+            thinned_end = thinned_ends.get(drop_range.partition, 0)  # compaction may have merged segments across it
+            end = max(
+                (segment.end for segment in segments if segment.end <= drop_range.end or segment.base < thinned_end),
+                default=offsets.start,
+            )
             only_erases_deletes = topic.id in self._vacuum_waits and drop_range.end == offsets.start
             is_due = end > offsets.start and (
-                base_snapshot is None or self._is_worth_moving(base_snapshot, end, config)
+                base_snapshot is None
+                or offsets.start < thinned_end
+                or self._is_worth_moving(base_snapshot, end, config)
             )
             if is_due or (only_erases_deletes and base_snapshot is not None):
                 start = offsets.start if base_snapshot is None else base_snapshot.start
@@ -131,32 +148,40 @@ class HistoryMaintenance:
     ) -> None:
         """Advances one base snapshot at a time, so that each can use the disk space that the earlier ones freed.
 
-        If a base does not fit, the topic's cache snapshots are dropped. Then the segments of its partition are thinned,
-        and those of the later ones if necessary. If space is short, writers then wait, because they would take what
-        is freed.
+        If a base does not fit, the topic's cache snapshots are dropped. On a full disk, the segments of its partition
+        are then thinned, and those of the later ones if necessary. If space is short, writers wait meanwhile, because
+        they would take what is freed.
         """
         commit = partial(self._commit_bases, topic, dict(start_offsets))
         current_starts = {row.partition: row.start_offset for row in self._catalog.partitions(topic.id)}
         parts = [part for part in parts if current_starts.get(part.partition) == start_offsets[part.partition]]
         parts.sort(key=lambda part: part.end - start_offsets[part.partition])
         unthinned_parts = {part.partition: part for part in parts}
+        directories = {part.partition: self._context.sink.location(topic.id, part.partition) for part in parts}
+        self._remove_obsolete()
+        may_thin = self._is_thinned(topic, current_starts) or any(map(space.is_full, directories.values()))
         refusal = None
 
-        def thin_next() -> bool:
-            while unthinned_parts and self._free_space_unless_stopped():
-                part = unthinned_parts.pop(next(iter(unthinned_parts)))
-                with contextlib.suppress(DataLoss):  # the topic has just been emptied
-                    if candidates := thinning.find_candidates(self._context, topic, part):
-                        if space.is_short():
-                            space.hold_writers()
-                        thinning.thin(self._context, topic, part, candidates, self._free_space_unless_stopped)
-                        return True
-            return False
+        def try_to_thin(part: TablePart) -> bool:
+            if not may_thin or part.partition not in unthinned_parts:
+                return False
+            plans = []
+            with contextlib.suppress(DataLoss):  # the topic has just been emptied
+                room_bytes = space.room_for_rewrite(directories[part.partition])
+                plans = thinning.plan(self._context, topic, list(unthinned_parts.values()), room_bytes)
+                if plans and space.is_short():
+                    space.hold_writers()
+                for plan in plans:
+                    unthinned_parts.pop(plan.part.partition)
+                    if self._free_space_unless_stopped():
+                        thinning.thin(self._context, topic, plan, self._thinned, self._free_space_unless_stopped)
+            unthinned_parts.pop(part.partition, None)
+            return bool(plans)
 
         try:
             for part in parts:
                 while self._free_space_unless_stopped() and (error := self._try_to_build(topic, [part], commit)):
-                    if not self._drop_caches(topic) and not thin_next():
+                    if not self._drop_caches(topic) and not try_to_thin(part):
                         refusal = error
                         break
                 unthinned_parts.pop(part.partition, None)
@@ -164,6 +189,11 @@ class HistoryMaintenance:
             space.release_writers()
         if refusal is not None:
             raise refusal
+
+    def _is_thinned(self, topic: TopicRow, start_offsets: Mapping[int, int]) -> bool:
+        """Returns whether any of the partitions has thinned segments from its offset on."""
+        end_offsets = self._thinned.end_offsets(topic)
+        return any(start < end_offsets.get(partition, 0) for partition, start in start_offsets.items())
 
     def _try_to_build(
         self, topic: TopicRow, parts: Sequence[TablePart], commit: Callable[[list[TableSnapshot]], None]
@@ -268,18 +298,19 @@ class HistoryMaintenance:
     def _commit_bases(
         self, topic: TopicRow, start_offsets: dict[int, int], base_snapshots: list[TableSnapshot]
     ) -> None:
-        is_vacuum = topic.id in self._vacuum_waits
+        is_thinned = self._is_thinned(topic, {base.partition: start_offsets[base.partition] for base in base_snapshots})
+        is_forced = is_thinned or topic.id in self._vacuum_waits
 
         def is_due(tx: Statements) -> bool:
-            return is_vacuum or retention.has_same_limits(topic, tx)
+            return is_forced or retention.has_same_limits(topic, tx)
 
-        waits = self._vacuum_waits.get(topic.id, topic.settings.retention_waits)
+        waits = False if is_thinned else self._vacuum_waits.get(topic.id, topic.settings.retention_waits)
         references = dict(self._find_object_references(topic, base_snapshots))
         due_at = self._snapshots.dropped_due_at()
         snapshots = self._catalog.snapshots
         dropped_segments = (
             snapshots.add_base_snapshots(
-                base_snapshots, start_offsets, references, waits, due_at, is_due, passes_pipes=is_vacuum and not waits
+                base_snapshots, start_offsets, references, waits, due_at, is_due, passes_pipes=is_forced and not waits
             )
             or []
         )

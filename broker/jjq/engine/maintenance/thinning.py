@@ -12,11 +12,16 @@ the table at the new base's end, or at any later offset, is unchanged.
 
 No other read may see a placeholder. The file's footer says so, and `SealedReader.scan` then raises a StoreError until the
 base has replaced the segment. Each segment is swapped in its own transaction, so a kill loses no row and no progress.
+
+Thinning thus stops the readers of the log, and cannot be undone. It starts only on a full disk, and only if an estimate
+shows that the base will then fit. Before the first swap, the catalog records where the base has to end. From then on,
+every run of maintenance tries to build it, whatever the topic's settings and consumers are.
 """
 
 import contextlib
-import itertools
-from collections.abc import Callable, Iterator, Sequence
+import json
+from collections.abc import Callable, Sequence
+from functools import cached_property
 from typing import NamedTuple
 
 import pyarrow as pa
@@ -24,21 +29,58 @@ import pyarrow as pa
 from jjq.api.topic import Topic
 from jjq.base.error_causes import is_out_of_space
 from jjq.catalog.garbage import segment_keys
+from jjq.catalog.meta_keys import Meta
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED
 from jjq.engine.snapshots import reading
 from jjq.engine.snapshots.locator import SnapshotLocator
 from jjq.engine.topic_log import open_topic
-from jjq.errors import JjqError, StoreError
+from jjq.errors import JjqError, StoreError, TopicDeleted
 from jjq.format.thinning import Thinning
-from jjq.model import Segment, TablePart, TopicRow
+from jjq.model import Segment, TablePart, TopicRow, replaced_name
 from jjq.storage.bucket.reader import ColdReader
 from jjq.storage.context import Context
 from jjq.storage.reader import LOST
 from jjq.storage.rewriter import SegmentWriter
 from jjq.storage.upkeep import Batches
 
-_MAX_CURRENT_SHARE = 0.9  # a segment with more of its records current is not worth rewriting
+_KEY = Meta.THINNED.key()
+_MAX_CURRENT_SHARE = 0.9  # a segment with more of its bytes current is not worth rewriting
+_BASE_ROW_BYTES = 16  # for a row's offset and its entry in the key index
+_BASE_ALLOWANCE = 1.1  # a base may compress less well than its segments
+
+
+class ThinnedPartitions:
+    """The offset that the base of each thinned partition has to reach. One catalog entry has them all."""
+
+    def __init__(self, context: Context) -> None:
+        self._catalog = context.catalog
+
+    @cached_property
+    def _end_offsets(self) -> dict[tuple[str, int], int]:
+        """By topic ID and partition."""
+        return {(topic_id, p): end for topic_id, p, end in json.loads(self._catalog.meta(_KEY) or "[]")}
+
+    def end_offsets(self, topic: TopicRow) -> dict[int, int]:
+        """Returns the offsets of a topic by partition. A base may have reached one since `forget_finished`."""
+        return {p: end for (topic_id, p), end in self._end_offsets.items() if topic_id == topic.id}
+
+    def record(self, topic_id: str, part: TablePart) -> None:
+        if self._end_offsets.get((topic_id, part.partition), 0) < part.end:
+            self._save(self._end_offsets | {(topic_id, part.partition): part.end})
+
+    def forget_finished(self) -> None:
+        unfinished = {}
+        for (topic_id, partition), end in self._end_offsets.items():
+            with contextlib.suppress(TopicDeleted):
+                if self._catalog.partitions(topic_id)[partition].start_offset < end:
+                    unfinished[topic_id, partition] = end
+        if unfinished != self._end_offsets:
+            self._save(unfinished)
+
+    def _save(self, end_offsets: dict[tuple[str, int], int]) -> None:
+        self._catalog.set_meta(_KEY, json.dumps([(*key, end) for key, end in end_offsets.items()]))
+        self._end_offsets = end_offsets
 
 
 class ThinningCandidate(NamedTuple):
@@ -47,30 +89,113 @@ class ThinningCandidate(NamedTuple):
     current_bytes: int  # an estimate
 
 
-def find_candidates(context: Context, row: TopicRow, part: TablePart) -> list[ThinningCandidate]:
-    """Returns the local segments within `part` that have enough replaced records, smallest copy first. Raises DataLoss."""
+class ThinningPlan(NamedTuple):
+    part: TablePart
+    candidates: list[ThinningCandidate]  # smallest copy first
+    base_bytes: int  # an estimate
+
+
+def plan(context: Context, row: TopicRow, parts: Sequence[TablePart], room_bytes: int) -> list[ThinningPlan]:
+    """Plans to thin the first part, and as many others as it takes for all their bases to fit. Raises DataLoss.
+
+    Returns nothing if they would not fit. They fit in turn, because each frees at least the space that it has taken.
+    """
     topic = open_topic(context, row)
+    plans: list[ThinningPlan] = []
+    for part in parts:
+        part_plan = _plan_part(context, topic, part)
+        if plans and not part_plan.candidates:
+            continue
+        plans.append(part_plan)
+        for candidate in part_plan.candidates:
+            if candidate.current_bytes <= room_bytes:
+                room_bytes += candidate.segment.length - candidate.current_bytes
+        if all(planned.base_bytes <= room_bytes for planned in plans):
+            return [planned for planned in plans if planned.candidates]
+    return []
+
+
+def _plan_part(context: Context, topic: Topic, part: TablePart) -> ThinningPlan:
     _, all_segments = context.catalog.segments(topic.id, part.partition)
     segments = [segment for segment in all_segments if segment.end <= part.end and segment.kind != LOST]
+    shared_files = _find_shared_files(context, topic, part.partition)
     source = context.reader(topic.id, topic.name).source
+    current_records = _CurrentRecords(context, topic, part)
     candidates = []
-    for segment, is_current in zip(segments, _mark_current(context, topic, part, segments), strict=True):
-        records = segment.rows
-        if segment.kind == "arrow":
-            file = source.open_sealed(part.partition, segment)
-            if isinstance(file, ColdReader):
-                continue
-            records = records if file.thinning is None else file.thinning.records
-        if is_current.true_count < records * _MAX_CURRENT_SHARE:
-            candidates.append(ThinningCandidate(segment, is_current, segment.length * is_current.true_count // records))
-    return sorted(candidates, key=lambda candidate: candidate.current_bytes)
+    base_bytes = 0
+    for segment in segments:
+        is_current = current_records.mark(segment)
+        if segment.kind == "arrow" and isinstance(source.open_sealed(part.partition, segment), ColdReader):
+            base_bytes += segment.length * is_current.true_count // segment.rows
+            continue
+        share = _measure_current_share(_scan(context, topic, part, segment), segment, is_current)
+        current_bytes = int(segment.length * share)
+        base_bytes += current_bytes
+        if share < _MAX_CURRENT_SHARE and (segment.length, segment.crc) not in shared_files:
+            candidates.append(ThinningCandidate(segment, is_current, current_bytes))
+    for old_base in context.catalog.snapshots.base_snapshots(topic.id, [part.partition]):
+        if old_base.partition == part.partition:
+            base_bytes += old_base.length * (current_records.read - current_records.marked) // max(1, old_base.rows)
+    base_bytes += current_records.marked * _BASE_ROW_BYTES
+    candidates.sort(key=lambda candidate: candidate.current_bytes)
+    return ThinningPlan(part, candidates, int(base_bytes * _BASE_ALLOWANCE))
+
+
+def _find_shared_files(context: Context, topic: Topic, partition: int) -> set[tuple[int, int]]:
+    """Returns the length and checksum of the replaced topic's segments. Thinning such a file frees nothing."""
+    replaced_topic = context.catalog.topic(replaced_name(topic.name))
+    if replaced_topic is None or partition >= replaced_topic.partitions:
+        return set()
+    _, segments = context.catalog.segments(replaced_topic.id, partition)
+    return {(segment.length, segment.crc) for segment in segments}
+
+
+def _measure_current_share(batches: Batches, segment: Segment, is_current: pa.BooleanArray) -> float:
+    """Returns the share of a segment's decoded bytes that its current records take."""
+    current_bytes = 0
+    total_bytes = 0
+    for offset, batch in batches:
+        current_bytes += batch.filter(is_current.slice(offset - segment.base, len(batch))).nbytes
+        total_bytes += batch.nbytes
+    return min(1.0, current_bytes / total_bytes)
+
+
+class _CurrentRecords:
+    """Finds the latest record of each key in a part, which can be a delete.
+
+    `read` counts those found so far, and `marked` those in segments. The others are in the old base.
+    """
+
+    def __init__(self, context: Context, topic: Topic, part: TablePart) -> None:
+        locator = SnapshotLocator(context, topic, skip=False, with_gaps=True, with_deletes=True)
+        winners = reading.winning_records(locator, reading.plan(locator, [part]), pa.schema([]), ("_offset",))
+        self._unread_chunks = (batch["_offset"] for _, batches in winners for batch in batches if len(batch))
+        self._chunks: list[pa.Array] = []
+        self.read = 0
+        self.marked = 0
+
+    def mark(self, segment: Segment) -> pa.BooleanArray:
+        """Returns whether each of a segment's records is current. Segments must come in offset order."""
+        chunks = self._chunks[-1:]
+        while not chunks or chunks[-1][-1].as_py() < segment.end:
+            chunk = next(self._unread_chunks, None)
+            if chunk is None:
+                break
+            self.read += len(chunk)
+            if chunk[-1].as_py() >= segment.base:
+                chunks.append(chunk)
+        self._chunks = chunks
+        offsets = pa.chunked_array(chunks, pa.int64()).combine_chunks()
+        is_current = pc.is_in(pa.arange(segment.base, segment.end), offsets)
+        self.marked += is_current.true_count
+        return is_current
 
 
 def thin(
     context: Context,
     row: TopicRow,
-    part: TablePart,
-    candidates: Sequence[ThinningCandidate],
+    thinning_plan: ThinningPlan,
+    thinned_partitions: ThinnedPartitions,
     may_continue: Callable[[], bool],
 ) -> None:
     """Thins the candidates in order, until one does not fit.
@@ -79,9 +204,9 @@ def thin(
     because a bitmap may mark a record that becomes a placeholder.
     """
     topic = open_topic(context, row)
-    for candidate in candidates:
+    for candidate in thinning_plan.candidates:
         try:
-            _thin_segment(context, topic, part, candidate)
+            _thin_segment(context, topic, thinning_plan.part, candidate, thinned_partitions)
         except StoreError as error:
             if not is_out_of_space(error):
                 raise
@@ -90,37 +215,23 @@ def thin(
             return
 
 
-def _mark_current(
-    context: Context, topic: Topic, part: TablePart, segments: Sequence[Segment]
-) -> Iterator[pa.BooleanArray]:
-    """Yields for each segment whether its records are the latest of their keys in `part`, which deletes can be too."""
-    locator = SnapshotLocator(context, topic, skip=False, with_gaps=True, with_deletes=True)
-    winners = reading.winning_records(locator, reading.plan(locator, [part]), pa.schema([]), ("_offset",))
-    unread_chunks = (batch["_offset"] for _, batches in winners for batch in batches if len(batch))
-    last_chunks: list[pa.Array] = []
-    for segment in segments:
-        chunks = []
-        for chunk in itertools.chain(last_chunks, unread_chunks):
-            if chunk[-1].as_py() >= segment.base:
-                chunks.append(chunk)
-            if chunk[-1].as_py() >= segment.end:
-                break
-        last_chunks = chunks[-1:]
-        yield pc.is_in(pa.arange(segment.base, segment.end), pa.chunked_array(chunks, pa.int64()).combine_chunks())
+def _scan(context: Context, topic: Topic, part: TablePart, segment: Segment) -> Batches:
+    """Reads a whole segment, which may have been thinned before."""
+    if segment.kind != "arrow":
+        return context.storage.segments(topic.row, part.partition).scan(segment)
+    file = context.reader(topic.id, topic.name).source.open_sealed(part.partition, segment)
+    return file.scan(segment.base, segment.end, table_end=part.end)
 
 
-def _thin_segment(context: Context, topic: Topic, part: TablePart, candidate: ThinningCandidate) -> None:
+def _thin_segment(
+    context: Context, topic: Topic, part: TablePart, candidate: ThinningCandidate, thinned_partitions: ThinnedPartitions
+) -> None:
     """Replaces a segment with a thinned copy, unless it has gone meanwhile."""
     segment = candidate.segment
     files = context.storage.segments(topic.row, part.partition)
 
     def scan(_: Segment) -> Batches:
-        if segment.kind == "arrow":
-            file = context.reader(topic.id, topic.name).source.open_sealed(part.partition, segment)
-            batches = file.scan(segment.base, segment.end, table_end=part.end)
-        else:
-            batches = files.scan(segment)
-        for offset, batch in batches:
+        for offset, batch in _scan(context, topic, part, segment):
             yield (
                 offset,
                 _with_placeholders(topic, batch, candidate.is_current.slice(offset - segment.base, len(batch))),
@@ -133,6 +244,7 @@ def _thin_segment(context: Context, topic: Topic, part: TablePart, candidate: Th
     writer = SegmentWriter(context.sink, metadata, files, segment, segment.prefix_max_ts, level, thinning=thinning)
     try:
         writer.write([segment], scan)
+        thinned_partitions.record(topic.id, part)
         garbage = segment_keys(topic.id, part.partition, [segment])
         context.catalog.history.swap(topic.id, part.partition, [segment], writer.segments, garbage, context.now_us())
     finally:  # a failed transaction may still have committed

@@ -97,8 +97,7 @@ def stats(context: Context, topic: str | None = None, *, with_space: bool = True
         "hot": context.hot.stats(),
         "maintenance": last_run(context),
     }
-    broker_timed_topics = {handle.name for handle in handles.values() if handle.config.timestamps == "broker"}
-    readers = describe_readers(context, statistics, reader_list, broker_timed_topics)
+    readers = describe_readers(context, statistics, reader_list, [handle.row for handle in handles.values()])
     waits = {handle.id: handle.config.retention_waits for handle in handles.values()}
     return statistics | {"readers": readers + describe_missing(context, statistics, waits)}
 

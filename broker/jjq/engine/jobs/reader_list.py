@@ -62,24 +62,34 @@ class ReaderList:
         return EngineJobs(self._context).measure(self._name, lambda: self.tables)
 
     @functools.cached_property
+    def _topic_id(self) -> str | None:
+        """The parameter that selects the topic, which is "" for all. None if the topic does not exist."""
+        if self._name is None:
+            return ""
+        topic = self.tables.find_by_name(self._name)
+        return None if topic is None else topic.id
+
+    @functools.cached_property
+    def streams(self) -> dict[str, StreamState]:
+        """The state of each subscriber that a Spark stream moves, by name."""
+        driver = self._context.catalog.driver
+        rows = [] if self._topic_id is None else driver.rows("stream_states", topic_id=self._topic_id)
+        return {name: StreamState.from_text(text) for name, text in rows}
+
+    @functools.cached_property
     def consumers(self) -> dict[ConsumerKey, Reader]:
         """The consumers that have a position. A group has one only in the partitions to which it has committed."""
-        topic_id = ""  # which selects all topics
-        if self._name is not None:
-            topic = self.tables.find_by_name(self._name)
-            if topic is None:
-                return {}
-            topic_id = topic.id
-        driver = self._context.catalog.driver
-        streams = {name: StreamState.from_text(text) for name, text in driver.rows("stream_states", topic_id=topic_id)}
+        topic_id = self._topic_id
+        if topic_id is None:
+            return {}
         consumers: dict[ConsumerKey, Reader] = {}
-        for position in continuations.first_unfinished(driver, topic_id):
+        for position in continuations.first_unfinished(self._context.catalog.driver, topic_id):
             row = self.tables.find_by_id(position.topic_id)
             if row is None:
                 continue
             key = ConsumerKey(position.kind, row.name, position.name)
             if key not in consumers:
-                stream = streams.get(key.name) if key.kind == "subscriber" else None
+                stream = self.streams.get(key.name) if key.kind == "subscriber" else None
                 consumers[key] = Reader(key.kind, key.name, [_consumer_source(row, stream)], stream=stream)
             offsets = consumers[key].sources[0].positions
             offsets[position.partition] = min(position.offset, offsets.get(position.partition, position.offset))

@@ -14,6 +14,7 @@ from jjq.engine.jobs.rule import RECENT_DEAD_LETTER_S, judge_lag
 from jjq.engine.jobs.sources import JobSource
 from jjq.engine.jobs.status import MeasuredJob
 from jjq.engine.jobs.waiting import ReaderBacklog, waiting_seconds
+from jjq.model import TopicRow
 from jjq.storage.context import Context
 
 type StatsEntry = Mapping[str, Any]  # of one of the other lists in the statistics
@@ -120,16 +121,17 @@ class _ReaderStatus:
 
 
 def describe_readers(
-    context: Context, stats: Mapping[str, Any], reader_list: ReaderList, broker_timed_topics: Collection[str]
+    context: Context, stats: Mapping[str, Any], reader_list: ReaderList, topics: Collection[TopicRow]
 ) -> list[ReaderStats]:
-    """Returns the status of the listed readers. `stats` has the consumers' counters.
-
-    In `broker_timed_topics`, a record's age is its waiting time.
-    """
+    """Returns the status of the listed readers. `stats` has the consumers' counters, and `topics` are their topics."""
+    # With the broker's timestamps, a record's age is its waiting time.
+    broker_timed_topics = {row.name for row in topics if row.settings.timestamps == "broker"}
+    replaced_tables = {row.name for row in topics if row.id != row.table_id}
     readers = [_job_status(measured_job) for measured_job in reader_list.jobs]
     readers += [_pipe_status(pipe) for pipe in stats["pipes"]]
     readers += [
-        _subscriber_status(context, subscriber, reader_list, broker_timed_topics) for subscriber in stats["subscribers"]
+        _subscriber_status(context, subscriber, reader_list, broker_timed_topics, replaced_tables)
+        for subscriber in stats["subscribers"]
     ]
     readers += _channel_statuses(context, stats, broker_timed_topics)
     readers += [_group_status(group) for group in stats["groups"]]
@@ -190,11 +192,18 @@ def _pipe_status(pipe: StatsEntry) -> _ReaderStatus:
 
 
 def _subscriber_status(
-    context: Context, subscriber: StatsEntry, reader_list: ReaderList, broker_timed_topics: Collection[str]
+    context: Context,
+    subscriber: StatsEntry,
+    reader_list: ReaderList,
+    broker_timed_topics: Collection[str],
+    replaced_tables: Collection[str],
 ) -> _ReaderStatus:
     topic = subscriber["topic"]
     name = subscriber["name"]
-    consumer = reader_list.consumers.get(ConsumerKey("subscriber", topic, name))
+    # The statistics have all that an ordinary subscriber needs, and the positions would take further requests.
+    is_denied = any(name in job.denied_subscribers for job in reader_list.jobs)
+    needs_position = is_denied or (topic in replaced_tables and name in reader_list.streams)
+    consumer = reader_list.consumers.get(ConsumerKey("subscriber", topic, name)) if needs_position else None
     source = None if consumer is None else consumer.sources[0]
     has_correction_ahead = source is not None and bool(source.feed_starts)
     feed = measure_feed(reader_list.tables, source) if source is not None and has_correction_ahead else None

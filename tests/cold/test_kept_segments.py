@@ -290,7 +290,7 @@ def test_a_damaged_shared_object_is_uploaded_again_once(store, bucket):
     damaged_key = key_of(bucket, store.topic("t").segments()[0])
     damage(bucket, damaged_key, b"ARROW")
     store.alter_topic("t", local_retention_bytes=0)
-    assert len(store.maintain(grace_us=0).errors) == 1
+    assert len(store.maintain(grace_us=0).errors) == 2  # the replaced topic is evicted too
     maintain(store)
     assert key_of(bucket, store.topic("t").segments()[0]) != damaged_key
     assert days(store) == [1, 2]

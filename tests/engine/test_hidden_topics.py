@@ -277,11 +277,11 @@ def test_a_broker_releases_topics_that_another_process_has_overwritten(location,
             client.topic("t").push(b"b")
             assert values(client.topic("t")) == [b"a", b"b"]
             if len(ids) == 12:
-                deleted = set(ids[:-1]) - {hidden["id"] for hidden in store.stats()["hidden"]}
+                earlier_ids = set(ids[:-2])
         gc.collect()
         # Handles, readers and partition logs all refer to their topic's metadata.
         held = {found._topic_id for found in gc.get_objects() if type(found) is TopicMetadata}
-        assert (ids[-1] in held, len(deleted) >= 8, held & deleted) == (True, True, set())
+        assert (ids[-1] in held, held & earlier_ids) == (True, set())
 
 
 @pytest.mark.slow

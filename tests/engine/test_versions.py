@@ -11,6 +11,7 @@ from jjq.catalog.channels import set_append_only
 from jjq.engine.swaps import hidden_topics
 from tests.compat.earlier_release import with_earlier_format
 from tests.compat.harness import V0_7, run_cli
+from tests.support.kept_topics import keep_earlier_topics
 from tests.support.locations import location as location
 from tests.support.locations import store as store
 from tests.support.tables import pass_history
@@ -48,6 +49,8 @@ def test_only_versions_within_the_history_stay_readable(store):
 @pytest.mark.slow
 @pytest.mark.sampled(1)
 def test_retired_topics_are_deleted_by_maintenance_later_swaps_or_a_rename(store, monkeypatch):
+    keep_earlier_topics(monkeypatch)
+
     def count_after(swaps):
         for _ in range(swaps):
             replace(store, b"x")

@@ -75,5 +75,5 @@ SELECT dead_letter FROM channels
 UNION SELECT t.name FROM topics t JOIN meta m ON m.key IN ('dead letters ' || t.id, 'channel letters ' || t.id)
 
 -- name: all_topic_ids
--- The topics whose metadata is worth caching.
-SELECT id FROM topics t WHERE id IN ({awake_ids}) AND {is_not_retired}
+-- The topics whose metadata is worth caching. A table can have hundreds of earlier topics, whose files must not stay open.
+SELECT id FROM topics t WHERE id IN ({awake_ids}) AND NOT {is_earlier} AND {is_not_retired}

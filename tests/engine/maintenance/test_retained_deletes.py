@@ -12,7 +12,7 @@ SCHEMA = {"id": str, "n": int, "email": str}
 
 @pytest.mark.parametrize("sequence_by", [None, "n"])
 @pytest.mark.parametrize("reason", ["subscriber", "kafka"])
-def test_retained_delete_loses_its_values_headers_and_object(store, reason, sequence_by):
+def test_retained_delete_loses_its_values(store, reason, sequence_by):
     settings = {"kafka_settings": KAFKA_DAY} if reason == "kafka" else {}
     topic = store.create_topic(
         "t", schema=SCHEMA, key="id", history="1 day", compression=None, sequence_by=sequence_by, **settings
@@ -20,7 +20,7 @@ def test_retained_delete_loses_its_values_headers_and_object(store, reason, sequ
     subscriber = store.create_subscriber("t") if reason == "subscriber" else None
     topic.push({"id": "stays", "n": 1, "email": "public"}, headers={"why": b"public"})
     delete = {"id": "goes", "n": 2, "email": "secret", "_deleted": True}
-    topic.push_file(b"secret object", delete, headers={"why": b"secret"})
+    topic.push(delete, headers={"why": b"asked"})
     timestamps = topic.read(metadata=["_timestamp"]).read_all()["_timestamp"]
     if subscriber is None:
         store.vacuum("t", 0)
@@ -33,15 +33,15 @@ def test_retained_delete_loses_its_values_headers_and_object(store, reason, sequ
         {"id": "stays", "n": 1, "email": "public", "_deleted": False, "_offset": 0},
         {"id": "goes", "n": sequence_by and 2, "email": None, "_deleted": True, "_offset": 1},
     ]
-    assert rows["_headers"].is_valid().to_pylist() == [True, False]
+    assert rows["_headers"].is_valid().to_pylist() == [True, True]
 
 
-def test_retained_tombstone_keeps_only_its_delay_of_its_headers(store):
+def test_retained_tombstone_keeps_its_headers_and_its_delay(store):
     topic = store.create_topic("t", cleanup_policy="compact", history="1 day", compression=None)
     channel = store.channel("t", "c", create=True)
-    topic.push(None, key="now", headers={"why": b"secret"})
-    topic.push(None, key="later", headers={"why": b"secret"}, delay=3600)
+    topic.push(None, key="now", headers={"__key_schema_id": b"1"})
+    topic.push(None, key="later", delay=3600)
     pass_history(store)
-    assert files_with(store.path / "topics", b"secret") == []
-    assert [(delivery.record.key, delivery.record.value) for delivery in channel.receive(2, 0)] == [(b"now", None)]
+    (record,) = (delivery.record for delivery in channel.receive(2, 0))
+    assert (record.key, record.value, dict(record.headers)) == (b"now", None, {"__key_schema_id": b"1"})
     assert channel.counts().deferred == 1

@@ -23,9 +23,6 @@ from jjq.catalog.retention import floors
 from jjq.columns import compute as pc
 from jjq.columns.buffers import numbers_of
 from jjq.columns.declared_key import DELETED
-from jjq.columns.deferral import defer, deferred_rows
-from jjq.columns.headers import headers_array
-from jjq.columns.schema import RAW_SCHEMA
 from jjq.config import DAY_US
 from jjq.engine.bases import read_base_range, read_base_rows, without_hashed_deletes
 from jjq.engine.topic_log import open_topic
@@ -201,26 +198,16 @@ class DeleteEraser:
 
 
 def _strip_deletes(topic: Topic, rows: pa.RecordBatch) -> pa.RecordBatch:
-    """Leaves each delete only its key, sequence, timestamp and offset, and any time until which channels hold it back.
-
-    A large object goes with the header that refers to it.
-    """
-    if not topic.key and topic.schema is not None:
+    """Nulls the columns that neither identify nor order a delete. Its headers stay, because they may describe its key."""
+    if not topic.key or not rows[DELETED].true_count:
         return rows
-    is_delete = rows[DELETED] if topic.key else rows[RAW_SCHEMA.names[0]].is_null()
-    if not is_delete.true_count:
-        return rows
-    live_indexes = pc.if_else(is_delete.fill_null(False), pa.scalar(None, pa.int64()), pa.arange(0, len(rows)))
-    retained_names = {"_timestamp", "_offset", "_key", DELETED, topic.config.sequence_by, *(topic.key or ())}
-    columns = {
-        name: column if name in retained_names else column.take(live_indexes)
+    live_indexes = pc.if_else(rows[DELETED].fill_null(False), pa.scalar(None, pa.int64()), pa.arange(0, len(rows)))
+    retained_names = {"_timestamp", "_offset", "_key", "_headers", DELETED, topic.config.sequence_by, *topic.key}
+    columns = [
+        column if name in retained_names else column.take(live_indexes)
         for name, column in zip(rows.schema.names, rows.columns, strict=True)
-    }
-    due_times = {row: due_at for row, due_at in deferred_rows(rows["_headers"]).items() if is_delete[row].as_py()}
-    if due_times:
-        delays = headers_array([defer(None, due_times[row]) if row in due_times else None for row in range(len(rows))])
-        columns["_headers"] = pc.if_else(delays.is_valid(), delays, columns["_headers"])
-    return pa.RecordBatch.from_arrays(list(columns.values()), schema=rows.schema)
+    ]
+    return pa.RecordBatch.from_arrays(columns, schema=rows.schema)
 
 
 def _split_at_offset(rows: pa.RecordBatch, offset: int) -> tuple[pa.RecordBatch, pa.RecordBatch]:

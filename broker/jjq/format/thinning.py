@@ -34,7 +34,7 @@ class Thinning(NamedTuple):
             raise StoreError(
                 f"{location}: offsets {segment.base} to {segment.end - 1} are being merged into a base on a full disk, "
                 "and only the current table can be read from them; run `jjq maintain`, and if that lacks space, free "
-                "more and run it again",
+                "more and run it again; if the topic has lost its history, first give it one",
                 operation="read",
                 path=location,
             )

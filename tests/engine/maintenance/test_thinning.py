@@ -146,13 +146,14 @@ def test_log_stays_readable_if_thinning_is_needless_or_futile(memory_disk, call,
         assert len(topic.read().read_all()) == pushed
 
 
-def test_estimate_allows_for_current_rows_that_are_larger_than_the_replaced_ones(memory_disk):
+@pytest.mark.parametrize("replaced_data", [b"", bytes(4000)], ids=["smaller", "compressible"])
+def test_estimate_allows_for_replaced_rows_that_take_little_space(memory_disk, replaced_data):
     with jjq.open(memory_disk / "store", maintenance=False) as store:
         topic = store.create_topic("t", schema={"id": int, "data": bytes}, key="id", sync="none", segment_bytes=600_000)
         with contextlib.suppress(jjq.StoreError):
             for first in itertools.count(1, 10):
                 data = pa.table({"id": range(first, first + 10), "data": noise(10, ROW_BYTES, first)})
-                topic.push_many([*data.to_pylist(), *[{"id": 0, "data": b""}] * 90])
+                topic.push_many([*data.to_pylist(), *[{"id": 0, "data": replaced_data}] * 90])
         store.alter_topic("t", history="1 ms")
         store.maintain()
         assert topic.offsets()[0].start == 0

@@ -128,10 +128,10 @@ def _plan_part(context: Context, topic: Topic, part: TablePart) -> ThinningPlan:
         if segment.kind == "arrow" and isinstance(source.open_sealed(part.partition, segment), ColdReader):
             base_bytes += segment.length * is_current.true_count // segment.rows
             continue
-        share = _measure_current_share(_scan(context, topic, part, segment), segment, is_current)
-        current_bytes = int(segment.length * share)
+        current_bytes = _measure_current_bytes(topic, _scan(context, topic, part, segment), segment, is_current)
         base_bytes += current_bytes
-        if share < _MAX_CURRENT_SHARE and (segment.length, segment.crc) not in shared_files:
+        is_worth_thinning = current_bytes < segment.length * _MAX_CURRENT_SHARE
+        if is_worth_thinning and (segment.length, segment.crc) not in shared_files:
             candidates.append(ThinningCandidate(segment, is_current, current_bytes))
     for old_base in context.catalog.snapshots.base_snapshots(topic.id, [part.partition]):
         if old_base.partition == part.partition:
@@ -150,14 +150,17 @@ def _find_shared_files(context: Context, topic: Topic, partition: int) -> set[tu
     return {(segment.length, segment.crc) for segment in segments}
 
 
-def _measure_current_share(batches: Batches, segment: Segment, is_current: pa.BooleanArray) -> float:
-    """Returns the share of a segment's decoded bytes that its current records take."""
+def _measure_current_bytes(topic: Topic, batches: Batches, segment: Segment, is_current: pa.BooleanArray) -> int:
+    """Returns the size of a segment's current records in a new file. They may compress far worse than the others."""
+    compression = topic.config.compression
     current_bytes = 0
-    total_bytes = 0
     for offset, batch in batches:
-        current_bytes += batch.filter(is_current.slice(offset - segment.base, len(batch))).nbytes
-        total_bytes += batch.nbytes
-    return min(1.0, current_bytes / total_bytes)
+        current_rows = batch.filter(is_current.slice(offset - segment.base, len(batch)))
+        if compression is None or not len(current_rows):
+            current_bytes += current_rows.nbytes
+        else:
+            current_bytes += pa.compress(current_rows.serialize(), compression).size
+    return current_bytes
 
 
 class _CurrentRecords:

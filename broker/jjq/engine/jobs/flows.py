@@ -60,7 +60,8 @@ class Flows:
         """Returns the name of the table that has had a topic, even if that topic was erased."""
         if topic_id not in self._names_by_earlier_id:
             tables = self._tables
-            rows = (tables.find_current(topic_id, row.name) for row in tables.visible_topics())
+            names = ["", *(row.name for row in tables.visible_topics() if row.id != row.table_id)]
+            rows = (tables.find_current(topic_id, name) for name in names)
             self._names_by_earlier_id[topic_id] = next((row.name for row in rows if row is not None), None)
         return self._names_by_earlier_id[topic_id]
 

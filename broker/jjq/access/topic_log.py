@@ -308,7 +308,7 @@ class TopicLog(DefinitionSource, Protocol):
         """See `Topic.trim`. The offsets are not beyond the ends of their partitions."""
 
     def is_short_of_space(self) -> bool:
-        """Whether the store's disk is known to be nearly full."""
+        """Whether the store's disk is nearly full. Through a broker, it needs the right to trim the topic."""
 
     def delete_backdated(self, topic: TopicState, times: Mapping[int, str]) -> None:
         """Deletes the backdated rows that are older than their partition's time but follow a newer record.

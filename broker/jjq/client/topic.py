@@ -353,7 +353,7 @@ class RemoteTopicLog(TopicLog):
         self._session.connection.act("empty_topic", topic_id=self._id)
 
     def is_short_of_space(self) -> bool:
-        return False
+        return bool(self._session.connection.act("must_trim_first", topic_id=self._id))
 
     def delete_backdated(self, topic: TopicState, times: Mapping[int, str]) -> None:
         self._session.delete_backdated(topic, times)

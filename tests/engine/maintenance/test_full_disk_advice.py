@@ -1,5 +1,6 @@
 """Each remedy for a full disk works on one."""
 
+import contextlib
 import errno
 import itertools
 import time
@@ -10,6 +11,8 @@ import pytest
 import jjq
 from jjq.directory import layout
 from jjq.engine.maintenance.run import Maintenance
+from jjq.server.run import Broker
+from jjq.server.settings import ServerSettings
 from tests.support.cold import values
 from tests.support.small_disks import memory_disk
 from tests.support.space import commit, noise, repetitive
@@ -136,7 +139,8 @@ def test_trim_without_room_for_one_copy_names_an_offset_that_works(store):
 
 
 @pytest.mark.slow
-def test_trim_to_a_time_makes_room_before_it_deletes_backdated_rows(store):
+@pytest.mark.parametrize("is_remote", [False, True])
+def test_trim_to_a_time_makes_room_before_it_deletes_backdated_rows(store, is_remote):
     topic = store.create_topic("t", schema={"n": int, "data": bytes}, segment_bytes=SEGMENT_BYTES, compression=None)
     topic.push_many([{"n": number, "data": CHUNK} for number in range(-50, 0)])
     cutoff = datetime.now(UTC)
@@ -146,9 +150,14 @@ def test_trim_to_a_time_makes_room_before_it_deletes_backdated_rows(store):
     store.erase_replaced("t")
     count = fill(lambda number: topic.push({"n": number + 1, "data": CHUNK}))
 
-    topic.trim(cutoff)
+    with contextlib.ExitStack() as stack:
+        if is_remote:
+            broker = Broker(ServerSettings(store=store.location, flight_port=0, http=False))
+            stack.callback(broker.stop)
+            topic = stack.enter_context(jjq.connect(broker.start().flight)).topic("t")
+        topic.trim(cutoff)
 
-    assert topic.read(columns=["n"]).read_all()["n"].to_pylist() == list(range(count + 1))
+    assert store.topic("t").read(columns=["n"]).read_all()["n"].to_pylist() == list(range(count + 1))
     assert_has_room(store)
 
 

@@ -18,7 +18,7 @@ from jjq.model import StagedFile, TopicRow, check_name_is_current, is_hidden
 from jjq.server.auth.guard import PERMISSION_FOR, Caller, Guard
 from jjq.server.counters import ConcurrencyLimit, RequestCounters
 from jjq.server.flight.sessions import SILENCE_S, FlightSession, FlightSessions, trim_oldest
-from jjq.server.operations.internals import cluster_of, internals, store_time_us
+from jjq.server.operations.internals import cluster_of, internals, is_short_of_space, store_time_us
 from jjq.server.operations.jobs import visible_jobs, visible_readers
 from jjq.server.operations.pipes import visible_pipes
 from jjq.server.operations.reports import hide_location
@@ -356,6 +356,13 @@ def trim_topic(call: FlightCall, topic_id: Any, offsets: Any) -> list[tuple[int,
             raise InvalidArgument("each of the offsets must be a partition and an offset")
         trim_offsets[topic.check_partition(pair[0])] = check_int(pair[1], "an offset")
     return list(topic.trim(trim_offsets).items())
+
+
+@action
+def must_trim_first(call: FlightCall, topic_id: Any) -> bool:
+    """Return whether the disk is so full that a trim must remove the oldest records before any backdated rows."""
+    call.topic("topic.trim", topic_id)
+    return is_short_of_space(call.store)
 
 
 @action

@@ -299,6 +299,12 @@ def store_time_us(store: Store) -> int:
     return store.context.now_us()
 
 
+def is_short_of_space(store: Store) -> bool:
+    """See `TopicLog.is_short_of_space`."""
+    space = store.context.storage.space
+    return space is not None and space.is_short()
+
+
 def store_failovers(store: Store) -> list[Failover]:
     """See `Storage.failovers`."""
     return store.context.storage.failovers()

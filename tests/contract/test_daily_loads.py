@@ -61,7 +61,7 @@ def test_loads_of_different_days_do_not_conflict(store, days, load):
     for commit in commits:
         commit()
     assert table(store.topic("t")) == [(4, 1), (5, 3), (6, 2)]
-    assert {found["kind"] for found in store.stats()["hidden"]} == {"replaced"}
+    assert {found["kind"] for found in store.stats()["hidden"]} == {"older", "replaced"}
 
 
 @pytest.mark.slow
@@ -74,7 +74,7 @@ def test_a_load_conflicts_with_a_correction_that_changed_its_day(store, days, lo
     store.delete_rows("t", "day = 9")
     assert failed_precondition(second) == "same_topic"
     assert table(store.topic("t")) == [(1, 1)] * (day == 2) + [(2, day)]
-    assert {found["kind"] for found in store.stats()["hidden"]} == {"replaced"}
+    assert {found["kind"] for found in store.stats()["hidden"]} == {"older", "replaced"}
 
 
 @pytest.mark.slow
@@ -84,7 +84,7 @@ def test_parallel_loads_of_different_days_all_succeed(store, days):
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(lambda n: store.overwrite_topic("t", [{"id": -n, "day": n}], f"day = {n}"), range(1, 9)))
     assert table(store.topic("t")) == [(-day, day) for day in range(8, 0, -1)]
-    assert {found["kind"] for found in store.stats()["hidden"]} == {"replaced"}
+    assert {found["kind"] for found in store.stats()["hidden"]} == {"older", "replaced"}
 
 
 @pytest.mark.slow

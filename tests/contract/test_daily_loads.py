@@ -61,7 +61,7 @@ def test_loads_of_different_days_do_not_conflict(store, days, load):
     for commit in commits:
         commit()
     assert table(store.topic("t")) == [(4, 1), (5, 3), (6, 2)]
-    assert {found["kind"] for found in store.stats()["hidden"]} == {"older", "replaced"}
+    assert {found["kind"] for found in store.stats()["hidden"]} == {"replaced"}
 
 
 @pytest.mark.slow
@@ -74,7 +74,7 @@ def test_a_load_conflicts_with_a_correction_that_changed_its_day(store, days, lo
     store.delete_rows("t", "day = 9")
     assert failed_precondition(second) == "same_topic"
     assert table(store.topic("t")) == [(1, 1)] * (day == 2) + [(2, day)]
-    assert {found["kind"] for found in store.stats()["hidden"]} == {"older", "replaced"}
+    assert {found["kind"] for found in store.stats()["hidden"]} == {"replaced"}
 
 
 @pytest.mark.slow

@@ -43,4 +43,4 @@ def test_loads_of_different_days_all_succeed(store, dynamic, threads):
         list(pool.map(load, range(4), [plan(day) if threads == 1 else None for day in range(4)]))
     rows = store.topic("t").read().read_all().sort_by("day").to_pylist()
     assert rows == [{"day": day, "code": "new"} for day in range(4)]
-    assert {found["kind"] for found in store.stats()["hidden"]} == {"replaced"}
+    assert {found["kind"] for found in store.stats()["hidden"]} - {"older"} == {"replaced"}

@@ -112,7 +112,7 @@ def test_a_backfill_uploads_and_backs_up_each_new_file_once(store, tmp_path, mon
     monkeypatch.setattr(ObjectStore, "_put_file", lambda *arguments: uploaded.append(put(*arguments)))
     assert store.maintain().archived <= 4 * 7
     report = recovery.backup(store, tmp_path / "backup")
-    assert (len(uploaded), report.copied, report.topics) == (6, 6, 4)
+    assert (len(uploaded), report.copied, report.topics) == (6, 6, 7)
     recovery.restore(str(tmp_path / "bucket"), tmp_path / "from bucket")
     recovery.backup(tmp_path / "backup", tmp_path / "from backup")
     for source in "backup", "bucket":

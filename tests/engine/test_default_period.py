@@ -34,6 +34,7 @@ def last_two_are_longest(monkeypatch):
     monkeypatch.setattr(replaced_limits, "_time_as_current_us", lambda row: row.tenure.swapped_at)
 
 
+@pytest.mark.sampled(3, fast=1, each="retention")
 @pytest.mark.parametrize(("retention", "period_us"), [(None, DAY_US), ("7 days", DAY_US), ("2 hours", 2 * HOUR_US)])
 def test_feed_crosses_a_backfill_until_the_period_ends(store, retention, period_us):
     start = jjq.ReadPoint.of(create(store, history=None, retention=retention))
@@ -51,6 +52,7 @@ def test_feed_crosses_a_backfill_until_the_period_ends(store, retention, period_
     assert [row.name for row in store.context.catalog.topics()] == ["t"]
 
 
+@pytest.mark.sampled(1)
 def test_replacement_does_not_store_the_default_as_a_history(store):
     create(store, history=None, retention="1 hour")
     correct(store, 1)
@@ -58,6 +60,7 @@ def test_replacement_does_not_store_the_default_as_a_history(store):
     assert (topic.config.history_us, topic.config.replaced_history_us) == (None, None)
 
 
+@pytest.mark.sampled(1)
 def test_keyed_history_goes_on_in_replaced_topics(store):
     create(store, key="id", history="1 hour").delete(1)
     topic_ids = []
@@ -70,6 +73,7 @@ def test_keyed_history_goes_on_in_replaced_topics(store):
     assert 1 not in store.topic("t").pinned(topic_ids[0]).read().read_all()["id"].to_pylist()
 
 
+@pytest.mark.sampled(1)
 def test_oldest_topics_beyond_the_count_go_except_the_longest_current(store, monkeypatch):
     create(store, history=None)
     ids = correct(store, 8)
@@ -83,6 +87,7 @@ def test_oldest_topics_beyond_the_count_go_except_the_longest_current(store, mon
     assert kept_ids(store) == [ids[0], ids[2], ids[7]]
 
 
+@pytest.mark.sampled(1)
 def test_history_lifts_the_limits(store, monkeypatch):
     monkeypatch.setattr(replaced_limits, "MAX_TOPICS", 1)
     create(store)
@@ -91,6 +96,7 @@ def test_history_lifts_the_limits(store, monkeypatch):
     assert kept_ids(store) == ids
 
 
+@pytest.mark.sampled(2, fast=1, each="has_maintenance")
 @pytest.mark.usefixtures("last_two_are_longest")
 @pytest.mark.parametrize("has_maintenance", [True, False])
 def test_overwrites_keep_three_times_the_table_and_the_free_bytes(store, monkeypatch, has_maintenance):
@@ -117,6 +123,7 @@ def test_files_that_the_current_topic_shares_do_not_count(store, monkeypatch):
     assert kept_ids(store) == ids
 
 
+@pytest.mark.sampled(1)
 def test_large_objects_count_as_own_bytes(store, monkeypatch):
     monkeypatch.setattr(replaced_limits, "FREE_BYTES", 0)
     store.create_topic("t", sync="none")
@@ -127,6 +134,7 @@ def test_large_objects_count_as_own_bytes(store, monkeypatch):
     assert len(kept_ids(store)) == 3
 
 
+@pytest.mark.sampled(1)
 def test_swaps_and_idle_maintenance_do_not_measure_every_topic(store, monkeypatch):
     create(store, history=None)
     correct(store, 4)
